@@ -122,6 +122,9 @@ pub struct CitusMetadata {
     pub digest: String,
     /// `citus.node_conninfo`.
     pub conninfo: String,
+    /// By worker: the entry of its primary row in `pg_dist_poolinfo`, which Citus prefers to the address in the row.
+    #[serde(default)]
+    pub pools: BTreeMap<u32, String>,
 }
 
 impl CitusMetadata {
@@ -172,6 +175,10 @@ pub struct NodeAnswer {
     pub prepared: u64,
     /// Those of them that the coordinator has begun, and that have waited for more than a second.
     pub overdue: u64,
+    /// The version of Citus that the server has loaded, such as `13.2.2`.
+    pub library: Option<String>,
+    /// The version of the extension in this database, such as `13.2-1`.
+    pub extension: Option<String>,
 }
 
 /// The body of `POST /citus`: a worker's leader tells the coordinator's about itself.

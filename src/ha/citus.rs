@@ -3,6 +3,7 @@
 //! Each group is *routed* by itself: its primary row follows its leader ([`moves_to`]). The rest is [`Upkeep`], which
 //! concerns all groups. The rules are stateless, so a new leader or agent corrects the rows that it reads.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use pgherd_cluster::citus::{
@@ -130,7 +131,7 @@ pub enum GroupTrouble {
     Misrouted,
     /// The registered primary lacks the data.
     Empty,
-    /// The registered primary does not answer, accepts no writes, or has other shards.
+    /// The registered primary does not answer, accepts no writes, has other shards, or has two versions of Citus.
     Unusable,
     /// It has a leader, and no row.
     Unregistered,
@@ -138,6 +139,21 @@ pub enum GroupTrouble {
     Prepared,
     /// Its copy of the metadata is not current.
     OutOfSync,
+}
+
+/// Citus refuses statements while its library and its extension differ in the first two numbers of their versions.
+fn version_conflict(group: u32, answer: &NodeAnswer) -> Option<String> {
+    let series = |version: &str| -> Option<(u32, u32)> {
+        let mut numbers = version.split(|c: char| !c.is_ascii_digit());
+        Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
+    };
+    let (library, extension) = (answer.library.as_deref()?, answer.extension.as_deref()?);
+    let remedy = match series(library)?.cmp(&series(extension)?) {
+        Ordering::Equal => return None,
+        Ordering::Greater => "`ALTER EXTENSION citus UPDATE`",
+        Ordering::Less => "the newer package and a restart",
+    };
+    Some(format!("group {group} runs Citus {library} with the extension of {extension}, so its leader needs {remedy}"))
 }
 
 impl RoutingFacts<'_> {
@@ -210,6 +226,10 @@ impl RoutingFacts<'_> {
 
     /// The worst problem of each group that is not paused.
     pub fn troubles(&self) -> Vec<(GroupTrouble, GroupProblem)> {
+        // Such a coordinator cannot ask the workers, so their errors say nothing about them.
+        if let Some(text) = self.writable(COORDINATOR).and_then(|answer| version_conflict(COORDINATOR, answer)) {
+            return vec![(GroupTrouble::Unusable, GroupProblem { group: Some(COORDINATOR), is_outage: true, text })];
+        }
         let groups = addresses_to_ask(self.metadata, self.wanted);
         let of_group = |(group, address): (u32, NodeAddress)| {
             let (kind, text) = self.trouble(group, &address).filter(|_| !self.paused.contains(&group))?;
@@ -217,6 +237,21 @@ impl RoutingFacts<'_> {
             Some((kind, GroupProblem { group: Some(group), is_outage, text }))
         };
         groups.into_iter().filter_map(of_group).collect()
+    }
+
+    /// Names what the operator must change before the registered primary of a group can run statements.
+    fn misconfiguration(&self, row: &DistNode, answer: &Result<NodeAnswer, String>) -> Option<String> {
+        let DistNode { id, group, .. } = row;
+        let failure = match answer {
+            Ok(answer) if answer.accepts_writes => return version_conflict(*group, answer),
+            Ok(_) => "a standby answers",
+            Err(why) => why.as_str(),
+        };
+        let entry = self.metadata.pools.get(group)?;
+        Some(format!(
+            "statements for group {group} follow the entry `{entry:.200}` of node {id} in pg_dist_poolinfo, which no \
+             change of the leader updates: {failure}"
+        ))
     }
 
     fn trouble(&self, group: u32, address: &NodeAddress) -> Option<(GroupTrouble, String)> {
@@ -228,6 +263,9 @@ impl RoutingFacts<'_> {
             return Some((GroupTrouble::Unregistered, format!("group {group} is not registered yet{why}")));
         };
         let leader = self.wanted.get(&group).and_then(|it| it.leader.as_ref());
+        if let Some(text) = self.misconfiguration(row, answer).filter(|_| leader == Some(address)) {
+            return Some((GroupTrouble::Unusable, text));
+        }
         let expected = self.shards.get(&group).copied().unwrap_or(0);
         Some(match (leader.filter(|leader| *leader != address), answer) {
             (Some(leader), _) => (

@@ -183,7 +183,10 @@ impl CitusSession {
         let query = format!(
             "SELECT json_build_object('version', split_part(citus_version(), ' ', 2), 'nodes', \
              (SELECT coalesce(json_agg({row} ORDER BY nodeid), '[]') FROM pg_dist_node WHERE nodecluster = 'default'), \
-             'digest', {DIGEST}, 'conninfo', coalesce(current_setting('citus.node_conninfo', true), ''))"
+             'digest', {DIGEST}, 'conninfo', coalesce(current_setting('citus.node_conninfo', true), ''), \
+             'pools', (SELECT coalesce(json_object_agg(groupid, poolinfo), '{{}}') FROM pg_dist_poolinfo \
+             JOIN pg_dist_node USING (nodeid) WHERE noderole = 'primary' AND groupid > {COORDINATOR} \
+             AND poolinfo <> ''))"
         );
         self.json(STATEMENT_LIMIT, &query).await
     }

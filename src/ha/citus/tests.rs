@@ -147,6 +147,40 @@ fn a_group_without_a_primary_is_an_outage_before_it_is_asked() {
     }
 }
 
+#[test]
+fn the_group_whose_library_and_extension_differ_is_named() {
+    for (group, library, extension, expected) in [
+        (1, "13.2.2", "13.2-1", None),
+        (1, "14.0devel", "14.0-1", None),
+        (1, "", "13.2-1", None),
+        (1, "13.10.0", "13.2-1", Some("ALTER EXTENSION")),
+        (1, "12.1.8", "13.2-1", Some("newer package")),
+        (0, "13.2.2", "13.0-1", Some("ALTER EXTENSION")),
+    ] {
+        let mut case = Case::new("+0a +1a", "+0a +1a");
+        case.answer(group).library = Some(library.into());
+        case.answer(group).extension = Some(extension.into());
+        if group == COORDINATOR {
+            case.answers.insert(1, Err("refused".into()));
+        }
+        let found = case.facts().troubles();
+        assert_eq!(found.len(), usize::from(expected.is_some()), "{found:?}");
+        assert!(found.iter().zip(expected).all(|((_, it), words)| it.is_outage_of(group) && it.text.contains(words)));
+    }
+}
+
+#[test]
+fn an_entry_for_a_pool_is_named_when_it_leads_to_no_primary() {
+    let mut case = Case::new("+0a +1b 1a", "+0a +1b 1a");
+    case.metadata.pools.insert(1, "host=1a".into());
+    assert_eq!(case.verdict(false), "|");
+    for answer in [Ok(NodeAnswer::default()), Err("silent".to_owned())] {
+        case.answers.insert(1, answer);
+        let (_, problem) = case.facts().troubles().remove(0);
+        assert!(problem.is_outage && problem.text.contains("`host=1a` of node 2 in pg_dist_poolinfo"), "{problem:?}");
+    }
+}
+
 proptest! {
     /// Citus refuses two rows with one address, also within a transaction.
     #[test]

@@ -90,7 +90,9 @@ fn question(group: u32) -> String {
     format!(
         "SELECT pg_catalog.json_build_object('accepts_writes', NOT {IS_STANDBY}, 'started', {STARTED}, \
          'digest', {DIGEST}, 'has_tables', EXISTS (SELECT FROM pg_catalog.pg_dist_partition), 'shards', ({shards}), \
-         'position', {position}, 'prepared', ({PREPARED}), 'overdue', ({overdue}))"
+         'position', {position}, 'prepared', ({PREPARED}), 'overdue', ({overdue}), \
+         'library', pg_catalog.current_setting('citus.version', true), \
+         'extension', (SELECT extversion FROM pg_catalog.pg_extension WHERE extname OPERATOR(pg_catalog.=) 'citus'))"
     )
 }
 

@@ -12,6 +12,7 @@ mod benchmark;
 mod clients;
 mod fixture;
 mod lost_host;
+mod mistakes;
 mod passwords;
 mod recovery;
 mod restore;

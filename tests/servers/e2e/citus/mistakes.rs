@@ -1,0 +1,38 @@
+//! Mistakes of the operator that make a group useless although its leader runs.
+
+use super::fixture::{DATABASE, Groups, LIMIT, real_citus};
+use crate::support::harness::AgentKind::Pgherd;
+
+async fn wait_for_outage(groups: &Groups, words: &str) {
+    let is_named = async || {
+        let (_, text) = groups.ctl("check -f json").await;
+        text.contains("GROUP_LOST") && text.contains(words)
+    };
+    groups.cluster.until(words, LIMIT, is_named).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_old_extension_and_a_pool_at_a_standby_are_named() {
+    let mut groups = Groups::new(&[(0, Pgherd), (1, Pgherd), (1, Pgherd)], &[DATABASE]);
+    groups.start(0..3).await;
+    for group in [1, 0] {
+        let session = groups.session(group).await;
+        if real_citus().is_none() {
+            session.batch_execute(&format!("ALTER DATABASE {DATABASE} SET citus.version = '13.2.0'")).await.unwrap();
+        }
+        let present = session.query_one("SELECT extversion FROM pg_extension WHERE extname = 'citus'", &[]).await;
+        let present: String = present.unwrap().get(0);
+        let change = "UPDATE pg_extension SET extversion = $1 WHERE extname = 'citus'";
+        session.execute(change, &[&"11.0-1"]).await.unwrap();
+        wait_for_outage(&groups, &format!("group {group} runs Citus")).await;
+        session.execute(change, &[&present]).await.unwrap();
+        groups.wait_whole().await;
+    }
+    let standby = &groups.cluster.members[groups.replica(1).await];
+    let entry = format!("nodeid, 'host={} port={}'", standby.address(), standby.pg_port);
+    let row = "pg_dist_node WHERE groupid = 1 AND noderole = 'primary'";
+    groups.run(&format!("INSERT INTO pg_dist_poolinfo SELECT {entry} FROM {row}")).await;
+    wait_for_outage(&groups, "pg_dist_poolinfo").await;
+    groups.run("DELETE FROM pg_dist_poolinfo").await;
+    groups.wait_whole().await;
+}
