@@ -19,6 +19,11 @@ const PREPARED: &str = "max_prepared_transactions";
 /// ask a standby, which shows none, and then forget which of them are to be committed.
 pub const RECOVERY_INTERVAL: &str = "citus.recover_2pc_interval";
 
+/// Whether this parameter can send the statements to the workers' standbys. Citus then refuses all writes to shards.
+pub(super) fn chooses_standbys(name: &str) -> bool {
+    name.eq_ignore_ascii_case("citus.use_secondary_nodes")
+}
+
 /// The place of a member in a Citus cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CitusConfig {
@@ -103,6 +108,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::by_role::SettingsRole;
     use crate::{LocalConfig, PostgresConfig, merge};
 
     fn read(more: &Value) -> (LocalConfig, Vec<String>) {
@@ -134,6 +140,21 @@ mod tests {
                 local.citus.as_ref().map(|it| (it.group, Vec::from_iter(it.databases.iter().map(String::as_str))));
             assert_eq!(found, expected.map(|(group, names)| (group, names.to_vec())), "{section}");
             assert_eq!(warnings.is_empty(), expected.is_some(), "{section}");
+        }
+    }
+
+    #[test]
+    fn a_primary_never_reads_from_standbys() {
+        let name = "citus.use_secondary_nodes";
+        for (key, expected) in [
+            ("parameters", ["never", "always", "always"]),
+            ("parameters_primary", ["never", "", ""]),
+            ("parameters_replica", ["", "always", ""]),
+        ] {
+            let file = json!({"citus": {"group": 0, "database": "app"}, "postgresql": {key: {name: "always"}}});
+            let config = PostgresConfig::build(&read(&file).0, &Map::new()).unwrap().0;
+            let found = SettingsRole::ALL.map(|role| config.in_role(role).parameters.remove(name).unwrap_or_default());
+            assert_eq!(found, expected, "{key}");
         }
     }
 

@@ -6,6 +6,7 @@ use serde_json::Map;
 
 use super::{EMPTY, PostgresConfig, lines, pg_hba};
 use crate::by_role::{LINES, PARAMETERS, SettingsRole, is_of_role};
+use crate::citus::chooses_standbys;
 use crate::parameters::is_controlled;
 use crate::reader::Section;
 
@@ -49,13 +50,20 @@ impl PostgresConfig {
         section: &Section<'_>,
         complete: impl Fn(&mut Self, &str),
     ) -> BTreeMap<SettingsRole, RoleSettings> {
-        if !section.map().into_iter().flat_map(Map::keys).any(|key| is_of_role(key)) {
+        let is_for_standbys = |name: &str| self.citus.is_some() && chooses_standbys(name);
+        let needs_override = self.parameters.keys().any(|name| is_for_standbys(name));
+        if !needs_override && !section.map().into_iter().flat_map(Map::keys).any(|key| is_of_role(key)) {
             return BTreeMap::new();
         }
         let read = |role: SettingsRole| {
             let (mut config, key) = (self.clone(), role.key(PARAMETERS));
             report_controlled(&section.section(&key));
             complete(&mut config, &key);
+            for (name, value) in &mut config.parameters {
+                if role == SettingsRole::Primary && is_for_standbys(name) {
+                    "never".clone_into(value);
+                }
+            }
             let [hba, ident, hosts] = LINES.map(|base| role.lines_key(section.map(), base));
             let Self { parameters, shared_places, recovery_conf, .. } = config;
             let (pg_hba, pg_ident, pg_hosts) = (pg_hba(section, &hba), lines(section, &ident), lines(section, &hosts));

@@ -36,3 +36,16 @@ async fn an_old_extension_and_a_pool_at_a_standby_are_named() {
     groups.run("DELETE FROM pg_dist_poolinfo").await;
     groups.wait_whole().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_promoted_reader_stops_using_standbys() {
+    let name = "citus.use_secondary_nodes";
+    let mut groups = Groups::new(&[(0, Pgherd), (0, Pgherd)], &[DATABASE]);
+    groups.cluster.reconfigure(1, |document| document["postgresql"]["parameters"][name] = "always".into());
+    groups.start([0]).await;
+    groups.start([1]).await;
+    let show = format!("SHOW {name}");
+    assert_eq!(groups.sql(1, DATABASE, &show).await.unwrap(), ["always"]);
+    groups.switch_over(0).await;
+    assert_eq!(groups.run(&show).await, ["never"]);
+}
