@@ -168,7 +168,7 @@ impl RecordStore {
         mark.map(|mark| mark.id).ok_or_else(|| {
             format!(
                 "there is no record at {}; check `scope`, the repository and its mount. A new fleet needs `pgherdctl \
-                 fleet create`",
+                 fleet create`; on the leader's host, that command continues a cluster that has lost its record",
                 self.place()
             )
         })
@@ -250,6 +250,12 @@ impl RecordStore {
         let has_files = async |directory: String| Ok::<_, String>(!self.files.list(&directory).await?.files.is_empty());
         let found = try_join_all([self.root.clone(), self.path("generation"), self.path("state")].map(has_files)).await;
         Ok(found.map_err(|why| self.failed(why))?.contains(&true))
+    }
+
+    /// Whether parts of a record are there without the file that has its ID.
+    pub async fn lacks_id(&self) -> Result<bool, String> {
+        let file = self.files.read(&self.path("fleet")).await.map_err(|why| self.failed(why))?;
+        Ok(file.is_none() && self.exists().await?)
     }
 
     /// Checks that the store lets only one of several writers create a file. Some accept the condition, and ignore it.
@@ -363,6 +369,17 @@ mod tests {
                 Vec::from_iter(claims.into_iter().zip(results).filter(|(_, won)| *won).map(|(claim, _)| claim));
             assert_eq!(Vec::from_iter(store.read().await.unwrap().generation), winners);
         }
+    }
+
+    #[tokio::test]
+    async fn only_the_rest_of_a_record_lacks_its_id() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = store(dir.path(), "1");
+        assert!(!store.lacks_id().await.unwrap());
+        store.create(Some(&Generation { number: 1, founder: "a".to_owned(), origin: DataOrigin::New })).await.unwrap();
+        assert!(!store.lacks_id().await.unwrap());
+        fs::remove_file(dir.path().join("pgherd/demo/fleet")).unwrap();
+        assert!(store.lacks_id().await.unwrap());
     }
 
     #[tokio::test]

@@ -1,7 +1,7 @@
 //! `fleet`: creates and shows the record of a fleet, and orders a new generation. The machines do the rest, by the
 //! rules in `ha/fleet.rs`. These commands need the fleet's file and its repository, but no member.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use tokio::time::sleep;
 
@@ -11,6 +11,7 @@ use crate::{Context, CtlError, Exit, render};
 use pgherd_answers::documents::{Fleet, FleetHost};
 use pgherd_cluster::etcd_state::wanted_voters;
 use pgherd_cluster::fleet::{FleetRecord, HostPhase, HostReport, MISSED_BEATS};
+use pgherd_config::backup::shell_quote;
 use pgherd_config::fleet::{FLEET_FILE, FleetConfig};
 use pgherd_io::failure::chain;
 use pgherd_io::record::{self, RecordStore};
@@ -79,7 +80,7 @@ pub(super) async fn run(context: &Context<'_>, command: &FleetCommand) -> Result
     };
     match command {
         FleetCommand::Create(args) => create::run(context, &read(args)?, &args.file).await,
-        FleetCommand::Status(args) => status(context, &read(&args.fleet)?, args.check).await,
+        FleetCommand::Status(args) => status(context, &read(&args.fleet)?, args).await,
         FleetCommand::Recover(args) => recover::run(context, &read(args)?, &args.file).await,
     }
 }
@@ -88,14 +89,33 @@ fn unreadable(why: String) -> CtlError {
     CtlError::new("the record of the fleet cannot be used").because(why).with_exit(Exit::Unreachable)
 }
 
+/// Refuses a record that has lost its ID, and names the way out. The rest may lack the latest generation, too, so only
+/// a new record is safe. `fleet create` begins no empty cluster on a member, or beside backups.
+async fn check_id(config: &FleetConfig, store: &RecordStore, file: &Path) -> Result<(), CtlError> {
+    if !store.lacks_id().await.map_err(unreadable)? {
+        return Ok(());
+    }
+    let (place, file) = (store.place(), shell_quote(&file.to_string_lossy()));
+    let set_aside = match config.repository.directory() {
+        Some(_) => format!("run `mv {0} {0}.damaged`", shell_quote(&place)),
+        None => format!("move all objects below {place}/ to {place}.damaged/"),
+    };
+    Err(CtlError::new(format!("the record of the fleet has lost the file {place}/fleet")).next(format!(
+        "put back its last version. Or, while all members run, {set_aside}, and then as root on the leader's host \
+         `pgherdctl fleet create {file}`, which continues the cluster. If no member is left, first restore the \
+         cluster on one host"
+    )))
+}
+
 /// Opens a record that exists.
-async fn open(config: &FleetConfig) -> Result<RecordStore, CtlError> {
+async fn open(config: &FleetConfig, file: &Path) -> Result<RecordStore, CtlError> {
     let mut store = RecordStore::of(config).map_err(|why| unreadable(why).with_exit(Exit::Usage))?;
+    check_id(config, &store, file).await.map_err(|error| error.with_exit(Exit::Unreachable))?;
     store.id().await.map(|_| store).map_err(unreadable)
 }
 
-async fn status(context: &Context<'_>, config: &FleetConfig, is_checked: bool) -> Result<Exit, CtlError> {
-    let store = open(config).await?;
+async fn status(context: &Context<'_>, config: &FleetConfig, args: &StatusArgs) -> Result<Exit, CtlError> {
+    let (store, is_checked) = (open(config, &args.fleet.file).await?, args.check);
     let first = store.read().await.map_err(unreadable)?;
     let now = |record: &FleetRecord| view(config, record, context.ui.timestamp().as_millisecond());
     let (mut fleet, mut is_confirmed) = (now(&first), !is_checked);

@@ -73,6 +73,30 @@ fn a_wrong_key_an_empty_mount_and_an_unreachable_repository_create_nothing() {
     });
 }
 
+#[test]
+fn a_damaged_record_is_reported_and_the_advice_mends_it() {
+    lab::run(|lab| {
+        let mut platform = Platform::create(lab, 1, "never");
+        platform.launch(&[0]);
+        platform.wait_whole(&[0]);
+        platform.until("whole fleet", |it| it.command(&["status", "--check"]).status.success());
+        platform.sql(0, "CREATE TABLE early AS SELECT 7 AS number");
+        fs::remove_file(platform.dir.join("backups/pgherd/demo/fleet")).unwrap();
+        let is_reported = |lab: &Lab| text(&lab.ctl(0, &["check", "-f", "json"])).contains("FLEET_CANNOT_HEAL");
+        platform.until("condition", |it| is_reported(it.lab));
+        assert!(text(&platform.command(&["create"])).contains("has lost the file"));
+        let said = Vec::from_iter(text(&platform.command(&["status"])).split_whitespace()).join(" ");
+        let advice = |start: &str| said.split('`').find(|part| part.starts_with(start)).expect(&said);
+        network::shell(advice("mv "));
+        assert!(text(&platform.command(&["create"])).contains("has backups of a cluster demo"), "a second cluster");
+        platform.lab.succeeds(0, &Vec::from_iter(advice("pgherdctl fleet create").split(' ').skip(1)));
+        platform.until("end of the condition", |it| !is_reported(it.lab));
+        platform.launch(&[1]);
+        platform.wait_whole(&[0, 1]);
+        assert_eq!(platform.sql(1, "TABLE early"), "7");
+    });
+}
+
 /// All hosts are lost, and `order` lets new ones go on.
 fn lose_all(platform: &mut Platform<'_>, lost: &[usize], new: &[usize], order: impl FnOnce(&mut Platform<'_>)) {
     let (password, ca) =

@@ -14,7 +14,7 @@ use pgherd_config::{DcsConfig, merge};
 use pgherd_io::files;
 use pgherd_io::record::{FleetKey, RecordStore};
 
-use super::unreadable;
+use super::{check_id, unreadable};
 
 /// The key is written before the record, and one that exists is used: the same command continues after a failure.
 pub(super) async fn run(context: &Context<'_>, config: &FleetConfig, file: &Path) -> Result<Exit, CtlError> {
@@ -26,7 +26,9 @@ pub(super) async fn run(context: &Context<'_>, config: &FleetConfig, file: &Path
     let is_new = !Path::new(key_file).exists();
     let new = is_new.then(FleetKey::generate).transpose().map_err(|error| no_key(error.to_string()))?;
     let key = new.as_deref().and_then(FleetKey::parse).map_or_else(|| FleetKey::read(key_file), Ok).map_err(no_key)?;
-    let (store, file) = (RecordStore::open(config, key).map_err(unreadable)?, shell_quote(&file.to_string_lossy()));
+    let store = RecordStore::open(config, key).map_err(unreadable)?;
+    check_id(config, &store, file).await?;
+    let file = shell_quote(&file.to_string_lossy());
     if store.exists().await.map_err(unreadable)? {
         let error = CtlError::new(format!("{} has the record of a fleet already", store.place()));
         return Err(

@@ -69,7 +69,7 @@ impl RecordWatch {
 
 pub(super) async fn run(context: &Context<'_>, config: &FleetConfig, file: &Path) -> Result<Exit, CtlError> {
     let status = format!("pgherdctl fleet status {}", shell_quote(&file.to_string_lossy()));
-    let (store, read_at) = (open(config).await?, Instant::now());
+    let (store, read_at) = (open(config, file).await?, Instant::now());
     let mut watch = RecordWatch { store, record: FleetRecord::default(), silences: Silences::default(), read_at };
     let lost = find_lost_hosts(context, config, &mut watch).await?;
     context.ui.message(&format!(
