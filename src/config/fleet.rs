@@ -35,6 +35,9 @@ const SETTINGS: [&str; 4] = ["size", "key_file", "forget_after", "recover_after"
 /// The settings of the section `postgresql` that `pgherd up` chooses.
 const OF_HOST: [&str; 6] = ["listen", "connect_address", "data_dir", "bin_dir", "pgpass", "authentication"];
 
+/// The settings of `backup.repository` that together are the login at a store. Some can end with `_file`.
+const STORE_LOGIN: [&str; 4] = ["key_type", "key", "key_secret", "token"];
+
 /// The shortest value of `forget_after` and `recover_after`.
 const SHORTEST: Duration = Duration::from_secs(10);
 
@@ -146,6 +149,17 @@ impl FleetConfig {
     pub fn adapt(&self, document: &mut Map<String, Value>) {
         document.retain(|key, _| self.policy.has_own_etcd || !EXTERNAL_DCS.contains(&key.as_str()));
         merge::patch(document, &self.member);
+    }
+
+    /// Puts this file's login at the store into a configuration from the leader. The machine has used that login for
+    /// the record, and its own secret files need not fit the leader's key ID.
+    pub fn use_own_login(&self, document: &mut Map<String, Value>) {
+        let own = self.member.get("backup").and_then(|backup| backup.get("repository")?.as_object());
+        let copied = document.get_mut("backup").and_then(|backup| backup.get_mut("repository")?.as_object_mut());
+        let Some((own, copied)) = own.zip(copied) else { return };
+        let is_login = |name: &str| STORE_LOGIN.contains(&name.replace('-', "_").trim_end_matches("_file"));
+        copied.retain(|name, _| !is_login(name));
+        copied.extend(own.clone().into_iter().filter(|(name, _)| is_login(name)));
     }
 
     /// What an agent would only warn of in the members' settings. `pgherd up` does not refuse that, because a later
@@ -379,6 +393,19 @@ mod tests {
                 panic!("{more}")
             };
             assert_eq!((bucket.url.as_str(), bucket.keys.is_some()), (url, has_keys));
+        }
+    }
+
+    #[test]
+    fn a_new_member_has_no_part_of_the_leaders_login() {
+        for (own, expected) in [
+            ("key: new, key_secret_file: /s", json!({"bucket": "b", "key": "new", "key_secret_file": "/s"})),
+            ("key_type: auto", json!({"bucket": "b", "key_type": "auto"})),
+        ] {
+            let repository = json!({"bucket": "b", "key_file": "/old", "key_secret": "old", "token": "old"});
+            let mut document = json!({"backup": {"repository": repository}});
+            with_repository(&format!("{S3}, {own}")).unwrap().use_own_login(document.as_object_mut().unwrap());
+            assert_eq!(document["backup"]["repository"], expected, "{own}");
         }
     }
 

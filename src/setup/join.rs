@@ -14,6 +14,7 @@ use pgherd_agent::service::departure;
 use pgherd_api::invitation::{Invitation, JoinAnswer, TOKEN_VARIABLE};
 use pgherd_config::backup::BACKUP_METHOD;
 use pgherd_config::etcd_servers::ServerList;
+use pgherd_config::fleet::FleetConfig;
 use pgherd_config::generate::map_at;
 use pgherd_config::{LocalConfig, merge};
 use pgherd_etcd::settings::{EtcdSettings, forget_removal};
@@ -67,7 +68,7 @@ fn without_token(args: &[OsString]) -> Vec<&OsString> {
 pub async fn join(args: &JoinArgs) -> Result<(), Failure> {
     let places = Places::new(args.host.dir.as_deref())?;
     let writer = Writer::new(host::user(&places)?, args.host.dry_run);
-    let (stop, joining) = (StopRequest::listen()?, Joining { args, places: &places, writer: &writer });
+    let (stop, joining) = (StopRequest::listen()?, Joining { args, places: &places, writer: &writer, fleet: None });
     let is_arbiter = args.arbiter || (has_content(&places.arbiter()) && places.members().is_empty());
     let mut has_moved = false;
     let prepare = async {
@@ -105,8 +106,13 @@ pub async fn join(args: &JoinArgs) -> Result<(), Failure> {
 }
 
 /// Writes the files of a member, or lets one return that was removed. Starts nothing.
-pub(super) async fn prepare(args: &JoinArgs, places: &Places, writer: &Writer) -> Result<(), Failure> {
-    Joining { args, places, writer }.member(Some(invitation(args, places).await?)).await.map(drop)
+pub(super) async fn prepare(
+    args: &JoinArgs,
+    places: &Places,
+    writer: &Writer,
+    fleet: &FleetConfig,
+) -> Result<(), Failure> {
+    Joining { args, places, writer, fleet: Some(fleet) }.member(Some(invitation(args, places).await?)).await.map(drop)
 }
 
 /// A call of `pgherd join`.
@@ -114,6 +120,8 @@ struct Joining<'a> {
     args: &'a JoinArgs,
     places: &'a Places,
     writer: &'a Writer,
+    /// The file of the fleet, if `pgherd up` joins.
+    fleet: Option<&'a FleetConfig>,
 }
 
 impl Joining<'_> {
@@ -192,7 +200,7 @@ impl Joining<'_> {
 
     /// Checks this host, asks the member for everything that it needs, and writes it. Returns the name of the cluster.
     async fn write_member(&self, inviter: &Inviter<'_>) -> Result<String, Failure> {
-        let Self { args, places, writer } = *self;
+        let Self { args, places, writer, fleet } = *self;
         let unused = DebianServer::unused_at(args.host.port.unwrap_or(USUAL_PORT), writer)?;
         let choose = |kind| Host::choose(&args.host, Some(inviter.address), kind, unused.as_ref().map(|it| it.port));
         // An external DCS may have the ports of etcd, and so may the etcd of another cluster on this host.
@@ -230,6 +238,9 @@ impl Joining<'_> {
         answer.etcd_servers.as_ref().map_or(Ok(()), |servers| write_etcd(writer, places, &host, Some(servers)))?;
         writer.directory(&places.config.join(Places::secrets(&answer.scope)), Access::All)?;
         let mut document = moved(&answer, places);
+        if let Some(fleet) = fleet {
+            fleet.use_own_login(&mut document);
+        }
         merge::patch(&mut document, &host.member(&args.host, places, &data_dir, &programs).settings());
         if args.restore {
             map_at(&mut document, &["bootstrap"]).insert("method".to_owned(), BACKUP_METHOD.into());
@@ -241,7 +252,7 @@ impl Joining<'_> {
     /// Writes the certificates, the settings of etcd, and those of `pgherdctl`, unless they exist. An arbiter gets
     /// neither passwords nor the key of the authority.
     async fn arbiter(&self, invitation: Option<Invitation>) -> Result<(), Failure> {
-        let Self { args, places, writer } = *self;
+        let Self { args, places, writer, .. } = *self;
         let (is_set_up, is_removed) = (has_content(&places.arbiter()), places.server_list().is_removed);
         let member = places.members().first().map(|cluster| written(places, cluster)).transpose()?;
         if self.has_token() && !args.arbiter {

@@ -239,7 +239,7 @@ impl Machine<'_> {
         }
         tokio::select! {
             () = self.stop.requested() => Ok(()),
-            joined = join::prepare(&args, &self.places, &self.writer) => joined,
+            joined = join::prepare(&args, &self.places, &self.writer, self.config) => joined,
         }
     }
 

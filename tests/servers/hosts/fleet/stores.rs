@@ -8,7 +8,7 @@ use crate::e2e::repositories::SECRET_KEY;
 use crate::hosts::assert_nothing_lost;
 use crate::hosts::bucket::start_store;
 use crate::hosts::lab::{self, Lab, text};
-use crate::support::network::address;
+use crate::support::network::{address, shell};
 
 #[test]
 fn a_fleet_lives_in_an_object_store() {
@@ -27,8 +27,14 @@ fn a_fleet_lives_in_an_object_store() {
         platform.until("record", |it| it.command(&["create"]).status.success());
         platform.launch(&[0]);
         platform.lab.wait_for(0, "leads cluster");
+        // Later machines have another login in their file than the leader.
+        std::fs::write(dir.join("new-id"), "pgherd").unwrap();
+        shell(&format!("cd {}; chown postgres new-id; chmod 600 new-id", dir.display()));
+        platform.edit(r#""key":"pgherd""#, &format!(r#""key_file":{}"#, json!(dir.join("new-id"))));
         platform.launch(&[1]);
         platform.wait_whole(&[0, 1]);
+        let member = std::fs::read_to_string(platform.lab.dir(1).join("demo.yml")).unwrap();
+        assert!(member.contains("new-id") && !member.contains(" key: pgherd"), "{member}");
         rotate(&mut platform, &[0, 1]);
         lose_all(&mut platform, &[0, 1], &[2, 3], |_| {});
     });
