@@ -2,16 +2,16 @@
 
 use std::num::NonZero;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::gateway::Gateway;
 use crate::config::configuration::ConfigFiles;
 use pgherd_cluster::symptoms::FailingStep;
+use pgherd_config::fleet::FleetMarker;
 use pgherd_io::spawn;
 use pgherd_io::tls::host_files::HostFiles;
 use pgherd_postgres::Server;
@@ -65,7 +65,7 @@ pub(crate) struct FleetChecks {
     processors: u32,
     /// Held until the disk has answered.
     reading: Arc<Mutex<()>>,
-    is_fleet: Arc<AtomicBool>,
+    marker: watch::Sender<Option<FleetMarker>>,
     etcd_problem: SharedAnswer<Option<String>>,
     statements: SharedAnswer<Option<u32>>,
     _record_watch: AbortOnDropHandle<()>,
@@ -80,44 +80,46 @@ impl FleetChecks {
             gateway: Arc::clone(gateway),
             processors: u32::try_from(processors).unwrap_or(u32::MAX),
             reading: Arc::default(),
-            is_fleet: Arc::default(),
+            marker: watch::Sender::default(),
             etcd_problem: SharedAnswer::default(),
             statements: SharedAnswer::default(),
             _record_watch: AbortOnDropHandle::new(spawn::task(watch_record(Arc::clone(files), Arc::clone(server)))),
         }
     }
 
-    /// A running member can become a part of a fleet.
-    async fn is_fleet(&self) -> bool {
-        let Some(ca) = self.files.local().ctl.cacert.clone() else { return false };
-        let is_fleet = Arc::clone(&self.is_fleet);
+    /// `None`: the member is no part of a fleet. It can become one while it runs.
+    async fn marker(&self) -> Option<FleetMarker> {
+        let ca = self.files.local().ctl.cacert.clone()?;
+        let marker = self.marker.clone();
         let read = async {
             let turn = Arc::clone(&self.reading).lock_owned().await;
             spawn::blocking(move || {
                 let _turn = turn;
-                is_fleet.store(HostFiles::beside(ca.as_ref()).fleet().is_some(), Ordering::Relaxed);
+                marker.send_replace(HostFiles::beside(ca.as_ref()).fleet());
             })
             .await
         };
         let _ = timeout(DISK_LIMIT, read).await;
-        self.is_fleet.load(Ordering::Relaxed)
+        self.marker.borrow().clone()
     }
 
-    /// Why the platform must not end another machine yet: the fleet's own etcd lacks a server.
-    pub(crate) async fn etcd_problem(&self) -> Option<String> {
+    /// Why the platform must not end another machine yet: this one cannot use the record in the backup repository, or
+    /// the fleet's own etcd lacks a server.
+    pub(crate) async fn problem(&self) -> Option<String> {
+        if let Some(why) = self.marker().await?.record_error {
+            return Some(why);
+        }
         let ask = async {
             let Some(etcd) = self.gateway.own_etcd().await? else { return Ok(()) };
             let (state, cluster) = (etcd.state().await?, self.files.local().scope.clone());
             state.outage(&cluster).or_else(|| state.problems(&cluster).pop()).map_or(Ok(()), |it| Err(it.text))
         };
-        if self.is_fleet().await { self.etcd_problem.or_ask(async { ask.await.err() }).await } else { None }
+        self.etcd_problem.or_ask(async { ask.await.err() }).await
     }
 
     /// The running statements of clients per processor.
     pub(crate) async fn read_load(&self) -> Option<f64> {
-        if !self.is_fleet().await {
-            return None;
-        }
+        self.marker().await?;
         let statements = self.statements.or_ask(self.server.running_statements()).await?;
         Some(f64::from(statements) / f64::from(self.processors))
     }

@@ -265,7 +265,7 @@ impl api::RestBackend for AgentNode {
     }
 
     async fn fleet_problem(&self) -> Option<String> {
-        self.fleet.etcd_problem().await
+        self.fleet.problem().await
     }
 
     async fn read_load(&self) -> Option<f64> {

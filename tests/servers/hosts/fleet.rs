@@ -84,13 +84,14 @@ fn a_damaged_record_is_reported_and_the_advice_mends_it() {
         fs::remove_file(platform.dir.join("backups/pgherd/demo/fleet")).unwrap();
         let is_reported = |lab: &Lab| text(&lab.ctl(0, &["check", "-f", "json"])).contains("FLEET_CANNOT_HEAL");
         platform.until("condition", |it| is_reported(it.lab));
+        assert_eq!(["/readiness", "/liveness", "/primary"].map(|path| health(0, path)), ["503", "200", "200"]);
         assert!(text(&platform.command(&["create"])).contains("has lost the file"));
         let said = Vec::from_iter(text(&platform.command(&["status"])).split_whitespace()).join(" ");
         let advice = |start: &str| said.split('`').find(|part| part.starts_with(start)).expect(&said);
         network::shell(advice("mv "));
         assert!(text(&platform.command(&["create"])).contains("has backups of a cluster demo"), "a second cluster");
         platform.lab.succeeds(0, &Vec::from_iter(advice("pgherdctl fleet create").split(' ').skip(1)));
-        platform.until("end of the condition", |it| !is_reported(it.lab));
+        platform.until("end of the condition", |it| !is_reported(it.lab) && health(0, "/readiness") == "200");
         platform.launch(&[1]);
         platform.wait_whole(&[0, 1]);
         assert_eq!(platform.sql(1, "TABLE early"), "7");
