@@ -137,23 +137,28 @@ pub enum GroupTrouble {
     Unregistered,
     /// Prepared transactions hold their locks there.
     Prepared,
-    /// Its copy of the metadata is not current.
+    /// Its copy of the metadata, or its extension, is not current.
     OutOfSync,
 }
 
 /// Citus refuses statements while its library and its extension differ in the first two numbers of their versions.
-fn version_conflict(group: u32, answer: &NodeAnswer) -> Option<String> {
+/// Recent releases accept a difference of one minor version, so that difference is no certain outage.
+fn version_conflict(group: u32, answer: &NodeAnswer) -> Option<GroupProblem> {
     let series = |version: &str| -> Option<(u32, u32)> {
         let mut numbers = version.split(|c: char| !c.is_ascii_digit());
         Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
     };
     let (library, extension) = (answer.library.as_deref()?, answer.extension.as_deref()?);
-    let remedy = match series(library)?.cmp(&series(extension)?) {
+    let (loaded, created) = (series(library)?, series(extension)?);
+    let remedy = match loaded.cmp(&created) {
         Ordering::Equal => return None,
         Ordering::Greater => "`ALTER EXTENSION citus UPDATE`",
         Ordering::Less => "the newer package and a restart",
     };
-    Some(format!("group {group} runs Citus {library} with the extension of {extension}, so its leader needs {remedy}"))
+    let text =
+        format!("group {group} runs Citus {library} with the extension of {extension}, so its leader needs {remedy}");
+    let is_outage = loaded.0 != created.0 || loaded.1.abs_diff(created.1) > 1;
+    Some(GroupProblem { group: Some(group), is_outage, text })
 }
 
 impl RoutingFacts<'_> {
@@ -226,9 +231,10 @@ impl RoutingFacts<'_> {
 
     /// The worst problem of each group that is not paused.
     pub fn troubles(&self) -> Vec<(GroupTrouble, GroupProblem)> {
-        // Such a coordinator cannot ask the workers, so their errors say nothing about them.
-        if let Some(text) = self.writable(COORDINATOR).and_then(|answer| version_conflict(COORDINATOR, answer)) {
-            return vec![(GroupTrouble::Unusable, GroupProblem { group: Some(COORDINATOR), is_outage: true, text })];
+        // A coordinator that refuses statements cannot ask the workers, so their errors say nothing about them.
+        let conflict = self.writable(COORDINATOR).and_then(|answer| version_conflict(COORDINATOR, answer));
+        if let Some(problem) = conflict.filter(|it| it.is_outage) {
+            return vec![(GroupTrouble::Unusable, problem)];
         }
         let groups = addresses_to_ask(self.metadata, self.wanted);
         let of_group = |(group, address): (u32, NodeAddress)| {
@@ -243,7 +249,9 @@ impl RoutingFacts<'_> {
     fn misconfiguration(&self, row: &DistNode, answer: &Result<NodeAnswer, String>) -> Option<String> {
         let DistNode { id, group, .. } = row;
         let failure = match answer {
-            Ok(answer) if answer.accepts_writes => return version_conflict(*group, answer),
+            Ok(answer) if answer.accepts_writes => {
+                return version_conflict(*group, answer).filter(|it| it.is_outage).map(|it| it.text);
+            }
             Ok(_) => "a standby answers",
             Err(why) => why.as_str(),
         };
@@ -294,7 +302,7 @@ impl RoutingFacts<'_> {
                 GroupTrouble::OutOfSync,
                 format!("the metadata of group {group} are out of sync, so DDL and joins between groups may fail"),
             ),
-            (None, Ok(_)) => return None,
+            (None, Ok(answer)) => (GroupTrouble::OutOfSync, version_conflict(group, answer)?.text),
         })
     }
 }

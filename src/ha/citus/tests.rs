@@ -170,6 +170,14 @@ fn the_group_whose_library_and_extension_differ_is_named() {
 }
 
 #[test]
+fn an_extension_of_the_minor_version_before_is_no_outage() {
+    let mut case = Case::new("+0a +1a", "+0a +1a");
+    case.answer(1).library = Some("13.2.2".into());
+    case.answer(1).extension = Some("13.1-1".into());
+    assert_eq!(case.verdict(false), "| OutOfSync 1");
+}
+
+#[test]
 fn an_entry_for_a_pool_is_named_when_it_leads_to_no_primary() {
     let mut case = Case::new("+0a +1b 1a", "+0a +1b 1a");
     case.metadata.pools.insert(1, "host=1a".into());
