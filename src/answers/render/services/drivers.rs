@@ -29,7 +29,8 @@ const ASYNCPG_POOL: &str = r#"it tests no connection, so use this instead of poo
 @contextlib.asynccontextmanager
 async def acquire():
     while True:
-        async with pool.acquire() as connection:
+        connection = await pool.acquire()
+        try:
             try:
                 await connection.execute("SELECT 1")
             except Exception:
@@ -37,9 +38,14 @@ async def acquire():
                     connection.terminate()
                 continue
             yield connection
-            return"#;
+            return
+        finally:
+            # A connection that is closed after its COMMIT is no error.
+            with contextlib.suppress(Exception):
+                await pool.release(connection)"#;
 
 const NODE_POOL: &str = "it tests no connection, so use this instead of pool.connect() and pool.query():
+// The caller must release the client.
 async function connect() {
   for (;;) {
     const client = await pool.connect();
@@ -52,8 +58,9 @@ async function connect() {
   }
 }
 // Without these, a closed connection ends the process.
-pool.on('error', console.error);
-pool.on('connect', client => client.on('error', console.error));";
+const log = error => console.error(error.message);
+pool.on('error', log);
+pool.on('connect', client => client.on('error', log));";
 
 /// A client library.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
