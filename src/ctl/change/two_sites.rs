@@ -121,7 +121,7 @@ impl<'a> WriterCommand<'a> {
         match &far {
             Ok(far) => {
                 addresses.extend(poolers.addresses(&far.view));
-                self.warn_of_differences(writer, if record.writes() { &far.view } else { &self.view }).await?;
+                self.check_differences(writer, if record.writes() { &far.view } else { &self.view }).await?;
             }
             Err(error) => session.warn(&format!("{error}, so only the PgBouncers that this site names are paused"))?,
         }
@@ -152,14 +152,13 @@ impl<'a> WriterCommand<'a> {
     }
 
     /// What applications have in the `old` writer, and will not have in the `new` one.
-    async fn warn_of_differences(&self, old: &ClusterView, new: &ClusterView) -> Result<(), CtlError> {
+    async fn check_differences(&self, old: &ClusterView, new: &ClusterView) -> Result<(), CtlError> {
         let Self { session, site, .. } = self;
         let has_backups =
             |view: &ClusterView| view.members.iter().any(|it| MemberReport::of(&it.data).backup.is_some());
         if has_backups(old) && !has_backups(new) {
             session.warn(&format!("site {site} has no section `backup`: while it writes, nothing is backed up"))?;
         }
-        // This is no refusal: each site may have applications of its own.
         let mut reports = ServerReports::new();
         for view in [old, new] {
             reports.extend(
@@ -169,7 +168,11 @@ impl<'a> WriterCommand<'a> {
         if let Some((name, address)) =
             new.leader_name().and_then(|name| balancers::left_out(&reports).remove_entry(name))
         {
-            session.warn(&format!("{}; {}", balancers::problem(name, &address), balancers::advice(session.cluster)))?;
+            let (problem, advice) = (balancers::problem(name, &address), balancers::advice(session.cluster));
+            if !self.is_forced {
+                return Err(Self::unchanged(problem).next(format!("{advice}. If each site has its own, add --force")));
+            }
+            session.warn(&format!("{problem}; {advice}"))?;
         }
         let documents = old.config_document().zip(new.config_document());
         let finding = documents.and_then(|documents| two_sites::settings(session.cluster, site, documents.into()));

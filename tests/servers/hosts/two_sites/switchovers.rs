@@ -46,15 +46,17 @@ impl Sites<'_> {
     }
 
     /// Runs an HAProxy that knows only the hosts of the first site.
-    fn assert_warning_of_outdated_haproxy(&self) {
+    fn assert_refusal_with_outdated_haproxy(&self) {
         let (generated, file) = (self.succeeds(EAST, &["generate", "haproxy"]), self.lab.dir(0).join("outdated.cfg"));
         let is_known = |line: &&str| !(3..6).any(|host| line.contains(&format!("{}:", address(host))));
         fs::write(&file, String::from_iter(generated.split_inclusive('\n').filter(is_known))).unwrap();
-        let _haproxy =
-            Service(self.lab.on(6, "/usr/sbin/haproxy").args(["-q", "-db", "-f"]).arg(file).spawn().unwrap());
+        let haproxy = Service(self.lab.on(6, "/usr/sbin/haproxy").args(["-q", "-db", "-f"]).arg(file).spawn().unwrap());
         let warning = format!("the load balancer at {} does not check", address(6));
-        let said = || text(&self.begin(EAST, &["switchover", "--dry-run"], WEST).wait_with_output().unwrap());
-        self.until("warning of the load balancer", Duration::from_millis(500), || said().contains(&warning));
+        let attempt = || self.begin(EAST, &["switchover", "--dry-run"], WEST).wait_with_output().unwrap();
+        let is_refused = || Some(attempt()).is_some_and(|it| !it.status.success() && text(&it).contains(&warning));
+        self.until("refusal for the load balancer", Duration::from_millis(500), is_refused);
+        drop(haproxy);
+        self.until("end of the refusal", Duration::from_millis(500), || attempt().status.success());
     }
 
     fn pgbench(&self, site: usize) -> std::process::Command {
@@ -121,7 +123,7 @@ fn kill(mut command: Child) {
 fn no_transaction_fails_through_pgbouncer() {
     with_sites(3, false, |sites| {
         [EAST, WEST].into_iter().for_each(|site| sites.start_pooler(site));
-        sites.assert_warning_of_outdated_haproxy();
+        sites.assert_refusal_with_outdated_haproxy();
         static IS_OVER: AtomicBool = AtomicBool::new(false);
         let clients = [EAST, WEST].map(|site| {
             let mut pgbench = sites.pgbench(site);
