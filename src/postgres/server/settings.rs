@@ -177,6 +177,9 @@ pub(super) async fn apply(inner: &Arc<ServerInner>, force: bool) -> Result<bool,
     for line in &changes.lines {
         tracing::info!("{line}");
     }
+    // A standby has started with a limit of its primary. If the configuration now has that value, no file changes.
+    let is_settled = |it: &&ServerParameter| !it.is_pending && files.parameters.get(&it.name) == Some(&it.setting);
+    inner.known.lock().pending.retain(|name, _| live.iter().filter(is_settled).all(|it| it.name != *name));
     let must_write = force || was_interrupted || changes.is_any || is_changed_by_others(inner);
     let written = match must_write {
         true => write(inner, kept, SignalFile::Keep).await?,
