@@ -189,3 +189,518 @@ groups:
       runbook: pgherdctl runbook settings
       runbook_url: file:///usr/share/doc/pgherd/book/runbooks/settings.html
       description: "`pgherdctl restart {{ $labels.scope }} --pending` applies them."
+# The rest is generated from the catalogue of conditions. A rule is silent while one above reports the same.
+- name: pgherd-conditions
+  rules:
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="ROLE_BARRED"})
+    for: 5m
+    labels: {code: ROLE_BARRED}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: A role of the members' configuration has expired, or may not log in."
+      runbook: pgherdctl runbook replica-behind
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/replica-behind.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="BOOTSTRAP_FAILS"})
+    for: 2m
+    labels: {code: BOOTSTRAP_FAILS}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The first data of the cluster cannot be created or restored."
+      runbook: pgherdctl runbook member-down
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/member-down.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="COPY_FAILS"})
+    for: 2m
+    labels: {code: COPY_FAILS}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: A member cannot copy the data of another member, or of a backup."
+      runbook: pgherdctl runbook member-down
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/member-down.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="REWIND_FAILS"})
+    for: 2m
+    labels: {code: REWIND_FAILS}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: `pg_rewind` fails on a former leader."
+      runbook: pgherdctl runbook member-down
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/member-down.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="SLOT_FAILS"})
+    for: 2m
+    labels: {code: SLOT_FAILS}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: A member cannot create a replication slot."
+      runbook: pgherdctl runbook settings
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/settings.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="STEP_FAILS"})
+    for: 2m
+    labels: {code: STEP_FAILS}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: An agent repeats a step that fails, and that only a later version knows."
+      runbook: pgherdctl runbook member-down
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/member-down.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="NO_ROOM_FOR_COPY"})
+    for: 5m
+    labels: {code: NO_ROOM_FOR_COPY}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The leader has no replication slot or WAL sender left for a copy."
+      runbook: pgherdctl runbook settings
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/settings.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="MEMBER_MISSING"}) unless on (scope) ALERTS{alertname="PgherdAgentDown"}
+    for: 2m
+    labels: {code: MEMBER_MISSING}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The cluster expects a member that has no key in the DCS."
+      runbook: pgherdctl runbook member-down
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/member-down.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="REPLICA_DOWN"}) unless on (scope) ALERTS{alertname="PgherdPostgresDown"}
+    for: 2m
+    labels: {code: REPLICA_DOWN}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: A standby does not answer, or its server does not run. It is ok while a copy of the data goes well."
+      runbook: pgherdctl runbook member-down
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/member-down.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="NO_DATA"})
+    for: 30s
+    labels: {code: NO_DATA}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The DCS knows the cluster, but no member has its data, as after the loss of all volumes."
+      runbook: pgherdctl runbook all-hosts-lost
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/all-hosts-lost.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="FLEET_CANNOT_HEAL"})
+    for: 2m
+    labels: {code: FLEET_CANNOT_HEAL}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The record of a fleet is missing or cannot be used, so no machine can join or recover the cluster."
+      runbook: pgherdctl runbook member-down
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/member-down.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="NO_LEADER"}) unless on (scope) ALERTS{alertname="PgherdNoLeader"}
+    for: 30s
+    labels: {code: NO_LEADER}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: No member holds the leader key."
+      runbook: pgherdctl runbook no-leader
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/no-leader.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="LEADER_DOWN"}) unless on (scope) ALERTS{alertname="PgherdNoLeader"}
+    for: 30s
+    labels: {code: LEADER_DOWN}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The holder of the leader key does not answer, or its server does not run."
+      runbook: pgherdctl runbook no-leader
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/no-leader.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="LEADER_IN_RECOVERY"}) unless on (scope) ALERTS{alertname="PgherdNoLeader"}
+    for: 30s
+    labels: {code: LEADER_IN_RECOVERY}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The server of the leader is still a standby."
+      runbook: pgherdctl runbook no-leader
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/no-leader.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="LEADER_UPGRADING"}) unless on (scope) ALERTS{alertname="PgherdNoLeader"}
+    for: 30s
+    labels: {code: LEADER_UPGRADING}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The server of the leader is stopped for `pg_upgrade`."
+      runbook: pgherdctl runbook no-leader
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/no-leader.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="LEADER_REFUSES_CONNECTIONS"}) unless on (scope) ALERTS{alertname="PgherdRefusesConnections"}
+    for: 30s
+    labels: {code: LEADER_REFUSES_CONNECTIONS}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The server of the leader does not let even its agent in."
+      runbook: pgherdctl runbook connections-refused
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/connections-refused.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="READ_ONLY"})
+    for: 30s
+    labels: {code: READ_ONLY}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: `default_transaction_read_only` is on for all sessions of the primary."
+      runbook: pgherdctl runbook settings
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/settings.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="DATABASE_READ_ONLY"})
+    for: 5m
+    labels: {code: DATABASE_READ_ONLY}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: `default_transaction_read_only` is on for one database."
+      runbook: pgherdctl runbook settings
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/settings.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="STATEMENTS_LOCKED"})
+    for: 30s
+    labels: {code: STATEMENTS_LOCKED}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: Statements have waited for 10 s for the lock of a table, or for 30 s for the rows of an idle transaction."
+      runbook: pgherdctl runbook commits-hang
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/commits-hang.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="CONNECTIONS_USED_UP"})
+    for: 30s
+    labels: {code: CONNECTIONS_USED_UP}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The primary or one of its databases has no connection left for ordinary roles."
+      runbook: pgherdctl runbook connections-refused
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/connections-refused.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="WRAPAROUND_STOP"})
+    for: 30s
+    labels: {code: WRAPAROUND_STOP}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: PostgreSQL assigns no more transaction IDs, to prevent their wraparound."
+      runbook: pgherdctl runbook data-damaged
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/data-damaged.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="WRITES_FAIL"})
+    for: 30s
+    labels: {code: WRITES_FAIL}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The leader's agent reports an obstacle to writes that only a later version knows."
+      runbook: pgherdctl runbook commits-hang
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/commits-hang.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="COMMITS_WAIT"}) unless on (scope) ALERTS{alertname="PgherdCommitsWait"}
+    for: 30s
+    labels: {code: COMMITS_WAIT}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The leader acknowledges no commits, because no standby confirms them."
+      runbook: pgherdctl runbook commits-hang
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/commits-hang.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="NO_SYNC_STANDBY"})
+    for: 2m
+    labels: {code: NO_SYNC_STANDBY}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: Replication is to be synchronous, and no standby is. It is critical while commits wait."
+      runbook: pgherdctl runbook replica-behind
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/replica-behind.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="NAMESAKE"}) unless on (scope) ALERTS{alertname="PgherdNamesake"}
+    for: 2m
+    labels: {code: NAMESAKE}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: Another WAL receiver uses the name of a member, which therefore is no synchronous standby."
+      runbook: pgherdctl runbook commits-hang
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/commits-hang.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="REPLICA_NOT_STREAMING"}) unless on (scope) ALERTS{alertname="PgherdReplicaNotStreaming"}
+    for: 2m
+    labels: {code: REPLICA_NOT_STREAMING}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The server of a replica runs, but receives no WAL."
+      runbook: pgherdctl runbook replica-behind
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/replica-behind.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="UPSTREAM_LOST"})
+    for: 2m
+    labels: {code: UPSTREAM_LOST}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The leader of a standby cluster receives nothing from the cluster that it follows."
+      runbook: pgherdctl runbook data-centre-lost
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/data-centre-lost.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="TIMELINE_DIFFERS"})
+    for: 2m
+    labels: {code: TIMELINE_DIFFERS}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: A replica is on another timeline than the leader."
+      runbook: pgherdctl runbook replica-behind
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/replica-behind.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="REPLICA_REFUSES_CONNECTIONS"}) unless on (scope) ALERTS{alertname="PgherdRefusesConnections"}
+    for: 2m
+    labels: {code: REPLICA_REFUSES_CONNECTIONS}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The server of a replica does not let its agent in."
+      runbook: pgherdctl runbook connections-refused
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/connections-refused.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="NO_REPLICA"}) unless on (scope) ALERTS{alertname="PgherdNoFailover"}
+    for: 2m
+    labels: {code: NO_REPLICA}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The cluster has replicas, and none of them replicates."
+      runbook: pgherdctl runbook replica-behind
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/replica-behind.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="REPLAY_HELD"})
+    for: 5m
+    labels: {code: REPLAY_HELD}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The replay on a replica waits for a query, or does not keep up with the WAL that the replica has."
+      runbook: pgherdctl runbook replica-behind
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/replica-behind.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="SITE_DISOWNED"})
+    for: 30s
+    labels: {code: SITE_DISOWNED}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The other site has removed this one, so both may accept writes."
+      runbook: pgherdctl runbook data-centre-returns
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/data-centre-returns.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="SITE_CLOSED"})
+    for: 30s
+    labels: {code: SITE_CLOSED}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: This site is to write, but serves only reads until it knows that the other one does not write."
+      runbook: pgherdctl runbook data-centre-returns
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/data-centre-returns.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="NO_WRITING_SITE"})
+    for: 30s
+    labels: {code: NO_WRITING_SITE}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The site that is to write has no primary."
+      runbook: pgherdctl runbook no-leader
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/no-leader.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="WRITING_SITE_SILENT"})
+    for: 30s
+    labels: {code: WRITING_SITE_SILENT}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The standby site does not hear the site that writes."
+      runbook: pgherdctl runbook data-centre-lost
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/data-centre-lost.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="STANDBY_SITE_SILENT"})
+    for: 5m
+    labels: {code: STANDBY_SITE_SILENT}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The site that writes does not hear the standby site."
+      runbook: pgherdctl runbook link-down
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/link-down.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="SITE_WAL_GIVEN_UP"})
+    for: 5m
+    labels: {code: SITE_WAL_GIVEN_UP}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The WAL for the standby site was given up, to keep the leader's disk from filling."
+      runbook: pgherdctl runbook link-down
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/link-down.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="SITE_CUT_OFF"})
+    for: 5m
+    labels: {code: SITE_CUT_OFF}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The standby site receives no WAL, or the sites hear each other only in one direction."
+      runbook: pgherdctl runbook link-down
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/link-down.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="SITE_BEHIND"})
+    for: 5m
+    labels: {code: SITE_BEHIND}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The standby site is more than a minute behind."
+      runbook: pgherdctl runbook replica-behind
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/replica-behind.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="SITE_RULES_UNKNOWN"})
+    for: 5m
+    labels: {code: SITE_RULES_UNKNOWN}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The agent of a member does not know the rules for two sites."
+      runbook: pgherdctl runbook settings
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/settings.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="GROUP_LOST"})
+    for: 30s
+    labels: {code: GROUP_LOST}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The shards of a group cannot be used, or the coordinator has no leader."
+      runbook: pgherdctl runbook group-lost
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/group-lost.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="GROUP_UNSETTLED"})
+    for: 2m
+    labels: {code: GROUP_UNSETTLED}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: What the coordinator knows of a group is incomplete or outdated."
+      runbook: pgherdctl runbook group-lost
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/group-lost.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="NO_CONSISTENT_POINT"})
+    for: 5m
+    labels: {code: NO_CONSISTENT_POINT}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The last minutes have no point to which all groups can be restored."
+      runbook: pgherdctl runbook group-lost
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/group-lost.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="LEADER_DISK_FULL"})
+    for: 30s
+    labels: {code: LEADER_DISK_FULL}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The server of the leader runs, but its disk is full."
+      runbook: pgherdctl runbook disk-full
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/disk-full.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="REPLICA_DISK_FULL"})
+    for: 2m
+    labels: {code: REPLICA_DISK_FULL}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The server of a replica runs, but its disk is full."
+      runbook: pgherdctl runbook disk-full
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/disk-full.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="DISK_LOW"})
+    for: 5m
+    labels: {code: DISK_LOW}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: Less than 256 MB are free for the WAL of a member."
+      runbook: pgherdctl runbook disk-full
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/disk-full.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="SLOT_KEEPS_WAL"})
+    for: 5m
+    labels: {code: SLOT_KEEPS_WAL}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: A replication slot keeps more than 1 GB of WAL. It is critical if that fills the disk within a day."
+      runbook: pgherdctl runbook disk-full
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/disk-full.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="ARCHIVE_BEHIND"}) unless on (scope) ALERTS{alertname="PgherdArchiveBehind"}
+    for: 2m
+    labels: {code: ARCHIVE_BEHIND}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: A WAL segment has waited for a minute, or three attempts in a row have failed. It is critical if the disk will be full within an hour."
+      runbook: pgherdctl runbook backups-fail
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/backups-fail.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="FOREIGN_TIMELINE"})
+    for: 2m
+    labels: {code: FOREIGN_TIMELINE}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: Another server has put a later timeline into the WAL archive."
+      runbook: pgherdctl runbook backups-fail
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/backups-fail.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="BACKUP_FAILS"}) unless on (scope) ALERTS{alertname="PgherdBackup"}
+    for: 2m
+    labels: {code: BACKUP_FAILS}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The newest backup is too old, damaged or missing, its test has failed, or the repository is damaged."
+      runbook: pgherdctl runbook backups-fail
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/backups-fail.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="REPOSITORIES_DIFFER"})
+    for: 5m
+    labels: {code: REPOSITORIES_DIFFER}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The members do not see the same backups."
+      runbook: pgherdctl runbook backups-fail
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/backups-fail.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="LINK_CLOSED"})
+    for: 30s
+    labels: {code: LINK_CLOSED}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The cut-over of a link has stopped half-way, so both sides may be closed."
+      runbook: pgherdctl runbook settings
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/settings.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="LINK_UNREAD"})
+    for: 5m
+    labels: {code: LINK_UNREAD}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The other side of a link does not read the cluster's changes, and the cluster keeps all WAL for it."
+      runbook: pgherdctl runbook settings
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/settings.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="SUBSCRIPTION_FAILS"})
+    for: 5m
+    labels: {code: SUBSCRIPTION_FAILS}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: A subscription or a link receives no changes, or cannot copy a table."
+      runbook: pgherdctl runbook settings
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/settings.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="ACCESS_RULES_REJECTED"})
+    for: 5m
+    labels: {code: ACCESS_RULES_REJECTED}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: A server has not loaded its `pg_hba.conf`, and would not start with it."
+      runbook: pgherdctl runbook settings
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/settings.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="PARAMETER_REJECTED"})
+    for: 5m
+    labels: {code: PARAMETER_REJECTED}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: A server rejects a parameter in its files, or lacks a library or certificate, and would not start again."
+      runbook: pgherdctl runbook settings
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/settings.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="READ_ONLY_AFTER_FAILOVER"})
+    for: 5m
+    labels: {code: READ_ONLY_AFTER_FAILOVER}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: `default_transaction_read_only` would be on if this member were to lead."
+      runbook: pgherdctl runbook settings
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/settings.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="PAGES_DAMAGED"})
+    for: 5m
+    labels: {code: PAGES_DAMAGED}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: PostgreSQL has read pages with wrong checksums."
+      runbook: pgherdctl runbook data-damaged
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/data-damaged.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="WRAPAROUND_NEAR"})
+    for: 5m
+    labels: {code: WRAPAROUND_NEAR}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The oldest transaction that is not frozen is a billion transactions old. It is critical from 1.6 billion on."
+      runbook: pgherdctl runbook data-damaged
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/data-damaged.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="COLLATION_CHANGED"})
+    for: 5m
+    labels: {code: COLLATION_CHANGED}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: A collation has another version than when its database or index was created."
+      runbook: pgherdctl runbook data-damaged
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/data-damaged.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="INDEXES_OUTDATED"})
+    for: 2m
+    labels: {code: INDEXES_OUTDATED}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: After an upgrade, indexes may give wrong answers until they are rebuilt."
+      runbook: pgherdctl runbook data-damaged
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/data-damaged.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="MAINTENANCE_MODE"}) unless on (scope) ALERTS{alertname="PgherdMaintenanceMode"}
+    for: 5m
+    labels: {code: MAINTENANCE_MODE}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: Maintenance mode is on, so there is no automatic failover."
+      runbook: pgherdctl runbook no-failover
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/no-failover.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="RESTART_PENDING"}) unless on (scope) ALERTS{alertname="PgherdPendingRestart"}
+    for: 5m
+    labels: {code: RESTART_PENDING}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: Changed settings wait for a restart."
+      runbook: pgherdctl runbook settings
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/settings.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="GUARD_MISSING"}) unless on (scope) ALERTS{alertname="PgherdGuardMissing"}
+    for: 5m
+    labels: {code: GUARD_MISSING}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: Nothing would stop the primary on a member if its agent died."
+      runbook: pgherdctl runbook no-failover
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/no-failover.html

@@ -174,6 +174,11 @@ impl<'a> Context<'a> {
         })
     }
 
+    /// Whether a cluster without keys counts as empty, as in patronictl, although its members may run.
+    pub(super) fn trusts_empty_dcs(&self) -> bool {
+        !self.personality().has_extensions()
+    }
+
     /// The path of the configuration file or directory. A default file may not exist.
     pub(super) fn config_path(&self) -> Option<PathBuf> {
         settings::path(&self.global, self.environment, self.personality())

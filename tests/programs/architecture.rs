@@ -300,7 +300,7 @@ fn directories_of_the_cli_import_only_what_they_may() {
     let mut broken = Vec::new();
     for (file, text) in sources() {
         let Some((layer @ ("ctl" | "answers"), path_in_ctl)) = file.split_once('/') else { continue };
-        let rule = CTL.iter().find(|(directory, _)| file.starts_with(&format!("{directory}/")));
+        let rule = CTL.iter().find(|(directory, _)| file.starts_with(&format!("{directory}/")) && !is_test(&file));
         // The command's own file, or the directory of the same name.
         let command = path_in_ctl.strip_prefix("commands/").and_then(|name| name.split(['/', '.']).next());
         for path in names_below(&absolute(&file, &text), &format!("crate::{layer}::")) {

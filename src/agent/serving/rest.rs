@@ -33,9 +33,9 @@ pub(crate) async fn serve(
     let local = files.local();
     let listen = local.restapi.listen.clone();
     let located = |key: &str, message: String| files.origins().locate(key, &message);
-    let listener = api::bind(&local.restapi).await.map_err(|error| {
-        located("restapi.listen", format!("restapi.listen: cannot listen on {listen}: {error}; choose another address"))
-    })?;
+    let listener = api::bind(&local.restapi)
+        .await
+        .map_err(|error| located("restapi.listen", format!("restapi.listen: {error}; choose another address")))?;
     let settings = api::RestSettings::load(&local.restapi).await;
     let settings = settings.map_err(|error| located("restapi.certfile", format!("restapi: {}", chain(&error))))?;
     let (sender, receiver) = watch::channel(Arc::new(settings));

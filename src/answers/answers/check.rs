@@ -1,7 +1,7 @@
 //! The findings of `check` for monitoring systems, one for each topic.
 
 pub use crate::conditions::CheckLimits;
-use crate::conditions::{Facts, Health, leader};
+use crate::conditions::{Facts, Health, leader, members};
 use crate::documents::{HealthFinding, Severity};
 use crate::view::{MembersView, NO_ANSWER};
 
@@ -13,7 +13,7 @@ pub fn findings(view: &MembersView, limits: &CheckLimits, now: i64) -> Vec<Healt
 /// The findings about the whole cluster.
 pub fn of_cluster(health: &Health) -> Vec<HealthFinding> {
     match health.finding_of(&[leader::CLUSTER_UNKNOWN]) {
-        Some(unknown) => vec![unknown],
+        Some(unknown) => [unknown].into_iter().chain(health.finding_of(&[members::AGENT_FAILS])).collect(),
         None => health.state_findings(|_| true),
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::str::FromStr;
 
 use crate::conditions::{Facts, Health, Impact, Kind};
-use crate::view::{MembersView, NO_ANSWER, Row, ShownRole, in_state};
+use crate::view::{MembersView, NO_ANSWER, Row, ShownRole, ViewSource, in_state};
 use pgherd_cluster::{CHOOSING_WITNESSES, Lsn, NO_STANDBY, Tags};
 
 /// A condition for a cluster or one of its members.
@@ -83,7 +83,9 @@ impl Condition {
             return Some(format!("there is no member {name}"));
         }
         if let Some(why) = self.doubt(view, &selected) {
-            return Some(format!("the DCS does not answer{why}"));
+            let lack =
+                if view.source == ViewSource::MembersWithoutKeys { "has no keys of it" } else { "does not answer" };
+            return Some(format!("the DCS {lack}{why}"));
         }
         let replicas = || selected.iter().filter(|row| !row.role.is_leader());
         // A delayed replica is waited for only if the condition is about no other one.
@@ -102,9 +104,7 @@ impl Condition {
             Self::Healthy => {
                 let health = Health::of(&Facts::of(view, more.now));
                 let faults = health.faults().filter(|fault| is_awaited(fault.kind));
-                let mut faults = Vec::from_iter(faults);
-                faults.sort_by_key(|fault| fault.kind.impact != Impact::Outage);
-                let problems = Vec::from_iter(faults.into_iter().map(|fault| fault.text.as_str()));
+                let problems = Vec::from_iter(faults.map(|fault| fault.text.as_str()));
                 Some(problems.join("; ")).filter(|problems| !problems.is_empty()).or_else(|| awaited_witnesses(view))
             }
             Self::Streaming | Self::Replayed(_) if replicas().next().is_none() => {

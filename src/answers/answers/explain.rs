@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use crate::conditions::vacancy::Vacancy;
-use crate::conditions::{Condition, Facts, Health, Impact, leader, maintenance, members, replication, writes};
+use crate::conditions::{Condition, Facts, Health, Impact, commits, leader, maintenance, members, replication, writes};
 use crate::documents::{ChanceWord, Explanation, MemberChance, RequirementWord, Severity};
 use crate::view::{
     Mode, Row, Runbook, ShownRole, Step, Survey, bytes, cause, copied, fast_failover, in_state, pause, shown_role,
@@ -220,7 +220,14 @@ impl Explainer<'_> {
             |it: &&Condition| is_standby && it.kind.topic == "replication" && it.member.as_deref() == Some(leader);
         let worst = self.health.outage().or_else(|| self.health.faults().find(is_own));
         let is_partly = self.health.all().any(|condition| condition.kind == writes::DATABASE_READ_ONLY);
+        // Then the fault may be in the network of this computer.
+        let is_cut_off = self.survey.statuses.values().all(Result::is_err) && view.own_agent_error.is_none();
         explanation.answer = match worst {
+            Some(it) if it.kind == leader::LEADER_DOWN && is_cut_off => {
+                format!(
+                    "{leader} holds the leader key of cluster {cluster}, but does not answer; no member answers here"
+                )
+            }
             Some(it) if it.kind.impact == Impact::Outage => {
                 format!("cluster {cluster} has an outage: {}", it.sentence())
             }
@@ -280,8 +287,15 @@ impl Explainer<'_> {
     fn no_leader(&self, explanation: &mut Explanation) {
         explanation.answer = Vacancy::of(self.survey).text(&self.survey.cluster);
         // Without a leader, it goes without saying that nothing is replicated.
-        let obvious = [leader::NO_LEADER, leader::LEADER_WITHOUT_DCS, replication::NO_REPLICA];
-        self.tell(explanation, |it| !obvious.contains(&it.kind) && !leader::NO_LEADER.leads_to(it.kind));
+        let obvious = [
+            leader::NO_LEADER,
+            leader::LEADER_WITHOUT_DCS,
+            replication::NO_REPLICA,
+            replication::REPLICA_NOT_STREAMING,
+            replication::REPLICA_BEHIND,
+            commits::NO_SYNC_STANDBY,
+        ];
+        self.tell(explanation, |it| !obvious.contains(&it.kind));
         self.health.outage().into_iter().for_each(|outage| self.advise(explanation, outage));
         explanation.reasons.extend(self.obstacles());
         // Advice is among the obstacles already, and the condition of a server that is down quotes its agent.

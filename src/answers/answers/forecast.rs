@@ -124,7 +124,9 @@ fn obstacle(survey: &Survey, member: &str) -> Option<String> {
         return Some("has promised a primary without the DCS to let it lead (failsafe mode)".to_owned());
     }
     let status = survey.status(member)?;
-    advice(status).map(str::to_owned).or_else(|| server_problem(status))
+    // The rules know what the others do about a server that is about to return.
+    let returns = matches!(status.as_peer(), PeerAnswer::Returning { .. });
+    advice(status).map(str::to_owned).or_else(|| server_problem(status).filter(|_| !returns))
 }
 
 /// What an operator has to do before this member can continue, in the words of its agent. Patroni does not say it.
@@ -134,7 +136,8 @@ pub(crate) fn advice(status: &NodeStatus) -> Option<&str> {
 
 /// Why a member whose agent answers has no WAL position: its server is down or hangs.
 pub fn server_problem(status: &NodeStatus) -> Option<String> {
-    matches!(status.as_peer(), PeerAnswer::Unreachable(_)).then(|| match status.state.as_str() {
+    let has_none = matches!(status.as_peer(), PeerAnswer::Unreachable(_) | PeerAnswer::Returning { .. });
+    has_none.then(|| match status.state.as_str() {
         "unknown" => "its server does not answer".to_owned(),
         state => in_state("its server", state),
     })

@@ -38,7 +38,8 @@ pub(super) fn find(facts: &Facts<'_>, found: &mut Found) {
     for row in view.rows() {
         row.report.archiving.iter().for_each(|archiving| archive(facts, row, archiving, found));
         if let Some(alarm) = row.report.backup.as_ref().and_then(|backup| backup.alarm.as_ref()) {
-            found.raise(BACKUP_FAILS, alarm).on(&row.name).next(facts.at(&row.name).ctl("backup list", &[]));
+            let list = facts.at(&row.name).ctl("backup list", &[]);
+            found.raise(BACKUP_FAILS, alarm).on(&row.name).next(list).is_quoting = true;
         }
     }
     let archives = view.rows().filter(|row| row.is_shown).filter_map(|row| row.report.archiving);
@@ -81,8 +82,7 @@ fn archive(facts: &Facts<'_>, row: &Row, archiving: &Archiving, found: &mut Foun
         let detail = some(error.into_iter().chain(full.as_deref())).map(|parts| parts.join("; "));
         let text = format!("archiving is behind: WAL segments that wait on {name}: {}", archiving.ready_segments);
         let condition = found.raise(ARCHIVE_BEHIND, text).on(name).detail(detail).critical_if(left.is_some());
-        let log = facts.view.log_step(name).lead("archiving goes on by itself when its error is gone");
-        condition.next(log.remark("says why archiving fails"));
+        condition.next(facts.view.log_step(name).remark("says why archiving fails; it goes on when its error is gone"));
     } else if let Some(timeline) = archiving.foreign_timeline {
         let text = format!("another server has put timeline {timeline} into the WAL archive of {name}");
         found.raise(FOREIGN_TIMELINE, text).on(name).next(target.ctl("switchover", &[]).lead(
@@ -90,7 +90,7 @@ fn archive(facts: &Facts<'_>, row: &Row, archiving: &Archiving, found: &mut Foun
              timeline",
         ));
     } else if archiving.last_archived.is_none() && row.role == ShownRole::Leader {
-        let switch = target.sql(&[], &["CHECKPOINT", "SELECT pg_switch_wal()"]).remark("lets it try");
+        let switch = target.sql_on(name, &["CHECKPOINT", "SELECT pg_switch_wal()"]).remark("lets it try");
         found.raise(ARCHIVE_UNTRIED, format!("{name} has not archived a segment yet")).on(name).next(switch);
     }
 }

@@ -105,7 +105,7 @@ fn removal(facts: &Facts<'_>, member: &str, slot: &str) -> Step {
     } else if let Some(name) = missing {
         target.ctl("forget", &[name])
     } else {
-        target.sql(&["-m", member], &[&format!("SELECT pg_drop_replication_slot({})", sql_text(slot))])
+        target.sql_on(member, &[&format!("SELECT pg_catalog.pg_drop_replication_slot({})", sql_text(slot))])
     };
     step.lead("if it will not return")
 }

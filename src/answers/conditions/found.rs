@@ -25,6 +25,8 @@ pub struct Condition {
     pub runbook: Runbook,
     /// Whether it may be a moment of a planned change. That is not so if a program has reported an error.
     pub may_pass: bool,
+    /// Whether `text` ends with the words of another program. They may end with a path or a command.
+    pub is_quoting: bool,
 }
 
 impl Condition {
@@ -47,6 +49,7 @@ impl Condition {
     pub(super) fn because(&mut self, error: Option<&str>) -> &mut Self {
         self.text.extend(error.map(|error| format!(": {error}")));
         self.may_pass &= error.is_none();
+        self.is_quoting |= error.is_some();
         self
     }
 
@@ -129,6 +132,7 @@ impl Found {
             advice: Vec::new(),
             runbook: kind.runbook(),
             may_pass: kind.may_pass,
+            is_quoting: false,
         });
         &mut self.conditions[at]
     }

@@ -52,9 +52,15 @@ impl Health {
         is_felt(condition) || self.all().any(|other| is_felt(other) && explains(condition, other))
     }
 
+    /// The same conditions for a view whose first line is its verdict.
+    pub fn outages_first(&self) -> impl Iterator<Item = &Condition> {
+        let of = |is_outage| self.present().filter(move |it| (it.kind.impact == Impact::Outage) == is_outage);
+        of(true).chain(of(false))
+    }
+
     /// The conditions for which `list --check` fails.
     pub fn faults(&self) -> impl Iterator<Item = &Condition> {
-        self.all().filter(|condition| condition.kind.impact >= Impact::Fault)
+        self.outages_first().filter(|condition| condition.kind.impact >= Impact::Fault)
     }
 
     /// Why applications cannot write.
@@ -159,12 +165,15 @@ impl MembersView {
     /// them: commands must not wait for a host that was lost earlier.
     pub fn problems(&self) -> Vec<Problem> {
         // The texts of these conditions do not depend on the time.
-        let mut conditions = Health::of(&Facts::of(self, 0)).conditions;
-        conditions.sort_by_key(|condition| condition.kind.impact != Impact::Outage);
-        let problem = |Condition { kind, member, text, runbook, .. }| {
-            Some(Problem { topic: kind.holds_up?, member, text, runbook })
+        let health = Health::of(&Facts::of(self, 0));
+        let problem = |condition: &Condition| {
+            // The lag of a member that does not replicate is no second problem.
+            let has_cause = health.cause(condition).is_some_and(|cause| cause.kind.holds_up.is_some());
+            let topic = condition.kind.holds_up.filter(|topic| *topic != Topic::Lag || !has_cause)?;
+            let Condition { member, text, runbook, .. } = condition.clone();
+            Some(Problem { topic, member, text, runbook })
         };
-        conditions.into_iter().filter_map(problem).collect()
+        health.outages_first().filter_map(problem).collect()
     }
 
     /// The text of each of these problems.

@@ -66,11 +66,6 @@ impl Kind {
         self.page.or_else(|| Runbook::of_topic(self.topic)).unwrap_or(Runbook::Settings)
     }
 
-    /// Whether `other` can be its direct consequence.
-    pub fn leads_to(&self, other: &Self) -> bool {
-        self.explains.contains(&other) || self.explains_own.contains(&other)
-    }
-
     pub(super) const fn fault(topic: &'static str) -> Self {
         Self {
             code: "",

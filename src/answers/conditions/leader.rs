@@ -7,14 +7,14 @@ use super::failover::NO_SUCCESSOR;
 use super::found::Found;
 use super::kind::{Kind, kinds};
 use super::repairs::{self, repairs};
-use super::replication::REPLICA_NOT_STREAMING;
+use super::replication::{NO_REPLICA, REPLICA_BEHIND, REPLICA_NOT_STREAMING};
 use super::vacancy::{Vacancy, way_back};
 use crate::answers::forecast::server_problem;
 use crate::view::{NO_ANSWER, Part, Row, Runbook, ShownRole, Topic, in_state, stranded_upgrade};
 
 const OUTAGE: Kind = Kind::outage("leader").holds_up(Topic::Leader);
 /// What follows wherever no primary runs.
-const WITHOUT_PRIMARY: &[&Kind] = &[REPLICA_NOT_STREAMING, NO_SYNC_STANDBY, NO_SUCCESSOR, GROUP_LOST];
+const WITHOUT_PRIMARY: &[&Kind] = &[REPLICA_NOT_STREAMING, REPLICA_BEHIND, NO_SYNC_STANDBY, NO_SUCCESSOR, GROUP_LOST];
 
 kinds! {
     /// The DCS has no keys of the cluster.
@@ -32,7 +32,11 @@ kinds! {
     /// The server of the leader does not let even its agent in.
     LEADER_REFUSES_CONNECTIONS = OUTAGE.see(Runbook::ConnectionsRefused).alert("PgherdRefusesConnections");
     /// A member answers as a primary without the leader key.
-    SEVERAL_PRIMARIES = OUTAGE.see(Runbook::TwoPrimaries).metric(false).alert("PgherdSeveralPrimaries");
+    SEVERAL_PRIMARIES = OUTAGE
+        .see(Runbook::TwoPrimaries)
+        .metric(false)
+        .alert("PgherdSeveralPrimaries")
+        .explains(&[NO_REPLICA]);
 }
 
 pub(super) fn find(facts: &Facts<'_>, found: &mut Found) {
@@ -52,7 +56,7 @@ pub(super) fn find(facts: &Facts<'_>, found: &mut Found) {
             }
             (Some(name), _) if part.rows.iter().all(|row| row.name != *name) => {
                 let text = format!("its leader {name} has published nothing");
-                found.raise(LEADER_DOWN, text).within(part).next(view.start_step(name));
+                found.raise(LEADER_DOWN, text).on(name).within(part).next(view.start_step(name));
             }
             (Some(_), _) => {}
         }

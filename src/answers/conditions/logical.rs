@@ -164,7 +164,7 @@ fn subscriptions(facts: &Facts<'_>, survey: &Survey, health: &ServerHealth, foun
     let names = all_of(&Vec::from_iter(health.local_subscriptions.iter().map(|it| it.name.as_str())));
     let text = |why: &str| format!("subscriptions may miss rows after a failover, because {why}: {names}");
     let statement = format!("ALTER SUBSCRIPTION {} SET (synchronous_commit = on)", sql_name(&first.name));
-    let step = facts.target().sql(&["-d", &first.database], &[&statement]).remark("applies more slowly");
+    let step = facts.target().sql_in(&first.database, &[&statement]).remark("applies more slowly");
     match survey.settings.is_synchronous() {
         true => found.raise(LOGICAL_UNPROTECTED, text("their commits wait for no standby")).next(step),
         false => found.raise(LOGICAL_UNKNOWN, text("replication is asynchronous")).next(use_quorum(facts)),

@@ -16,27 +16,18 @@ use crate::view::{
 };
 use pgherd_cluster::symptoms::FailingStep;
 
-/// What can follow from a member that does not work.
-const WITHOUT_MEMBER: &[&Kind] = &[
-    CLUSTER_UNKNOWN,
-    NO_LEADER,
-    NO_REPLICA,
-    COMMITS_WAIT,
-    NO_SYNC_STANDBY,
-    NO_SUCCESSOR,
-    FEW_SYNC_CANDIDATES,
-    FEW_MEMBERS,
-];
-
 kinds! {
     /// The agent on this host has ended with an error. Only the commands on that host know it.
     AGENT_FAILS = Kind::fault("members")
         .metric(false)
         .alert("PgherdAgentDown")
-        .explains(WITHOUT_MEMBER)
+        .explains(&[CLUSTER_UNKNOWN, NO_LEADER])
         .explains_own(&[MEMBER_MISSING, MEMBER_GONE, REPLICA_DOWN, LEADER_DOWN]);
     /// The cluster expects a member that has no key in the DCS.
-    MEMBER_MISSING = Kind::fault("members").alert("PgherdAgentDown").explains(WITHOUT_MEMBER);
+    MEMBER_MISSING = Kind::fault("members")
+        .alert("PgherdAgentDown")
+        .explains(&[NO_DATA, NO_LEADER, COMMITS_WAIT, NO_SYNC_STANDBY, NO_SUCCESSOR, FEW_SYNC_CANDIDATES, FEW_MEMBERS])
+        .explains_own(&[LEADER_DOWN]);
     /// A member that an earlier `list` on this computer has found has no key. It may have been removed.
     MEMBER_GONE = Kind::notice("members").metric(false);
     /// There are fewer members than `check --members` demands.
@@ -47,7 +38,7 @@ kinds! {
         .holds_up(Topic::Replication)
         .may_pass()
         .alert("PgherdPostgresDown")
-        .explains(WITHOUT_MEMBER)
+        .explains(&[NO_LEADER, NO_REPLICA, COMMITS_WAIT, NO_SYNC_STANDBY, NO_SUCCESSOR, FEW_SYNC_CANDIDATES])
         .explains_own(&[REPLICA_BEHIND]);
     /// The DCS knows the cluster, but no member has its data, as after the loss of all volumes.
     NO_DATA = Kind::outage("leader").see(Runbook::AllHostsLost).explains(&[REPLICA_DOWN, NO_LEADER]);
@@ -65,8 +56,8 @@ pub(super) fn find(facts: &Facts<'_>, found: &mut Found) {
         });
     }
     for part in &view.parts {
-        part.missing.iter().for_each(|member| missing(facts, part, member, found));
         no_data(facts, part, found);
+        part.missing.iter().for_each(|member| missing(facts, part, member, found));
     }
     let mut standbys =
         Vec::from_iter(facts.members().filter(|(_, it)| it.role != ShownRole::Leader && it.is_ordinary()));

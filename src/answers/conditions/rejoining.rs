@@ -93,7 +93,7 @@ fn leader(facts: &Facts<'_>, part: &Part, found: &mut Found) {
     for role in &health.barred_roles {
         let statement = format!("ALTER ROLE {} LOGIN VALID UNTIL $$infinity$$", sql_name(role));
         // No standby may be able to confirm this commit.
-        let step = facts.target().sql(&["-m", name], &["SET synchronous_commit = local", &statement]);
+        let step = facts.target().sql_on(name, &["SET synchronous_commit = local", &statement]);
         let text = format!("the role {role}, which the members use, has expired or may not log in");
         found.raise(ROLE_BARRED, text).within(part).next(step);
     }
@@ -145,7 +145,7 @@ fn rewind(facts: &Facts<'_>, part: &Part, survey: &Survey, found: &mut Found) {
         // An agent tries a failed rewind again when it starts.
         let failed = part.rows.iter().filter(|row| row.last_error(FailingStep::Rewind).is_some());
         let failed = some(failed.map(|row| row.name.as_str()));
-        let step = failed.iter().fold(target.sql(&["-d", "postgres"], &[&grant]), |step, names| {
+        let step = failed.iter().fold(target.sql_in("postgres", &[&grant]), |step, names| {
             step.remark(format!("then restart the agent of {}", all_of(names)))
         });
         found.raise(REWIND_DENIED, format!("{role} may not execute the functions that pg_rewind needs")).next(step);

@@ -104,7 +104,9 @@ pub(super) fn more_of(facts: &Facts<'_>, part: &Part, parameter: &str) -> Step {
     let value = value.and_then(|value| text(value).parse().ok()).unwrap_or(DEFAULT).saturating_mul(2);
     let target = facts.view.target(part);
     let change = target.ctl("edit-config", &["-p", &format!("{parameter}={value}")]);
-    change.then(target.ctl("restart", &["--pending"])).lead("remove those that nobody needs, or allow more")
+    let working = part.rows.iter().filter(|row| row.serves()).map(|row| row.name.as_str());
+    let restart = target.ctl("restart", &Vec::from_iter(working.chain(["--scheduled", "now"])));
+    change.then(restart).lead("remove those that nobody needs, or allow more").remark("writes pause for the restart")
 }
 
 /// Where the setting is corrected that the error is about.

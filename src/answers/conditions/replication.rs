@@ -105,7 +105,7 @@ fn replay(facts: &Facts<'_>, part: &Part, row: &Row, found: &mut Found) {
     let waiting = waiting.map(|(received, replayed)| received.saturating_sub(replayed));
     let is_slow = lag.is_some() && !row.is_delayed() && waiting.is_some_and(|waiting| waiting > limit);
     if xlog("paused").is_some_and(is_truthy) {
-        let resume = target.sql(&["-m", name], &["SELECT pg_wal_replay_resume()"]);
+        let resume = target.sql_on(name, &["SELECT pg_wal_replay_resume()"]);
         found.raise(REPLAY_PAUSED, format!("the replay of WAL is paused on {name}")).on(name).next(resume);
     } else if row.report.is_replay_held || is_slow {
         let cause = match row.report.is_replay_held {
@@ -115,6 +115,6 @@ fn replay(facts: &Facts<'_>, part: &Part, row: &Row, found: &mut Found) {
         let amount = waiting.map_or_else(|| "all".to_owned(), bytes);
         let queries = "SELECT pid, xact_start, query FROM pg_stat_activity WHERE backend_xmin IS NOT NULL";
         let condition = found.raise(REPLAY_HELD, format!("{name} has not replayed {amount} of its WAL: {cause}"));
-        condition.on(name).next(target.sql(&["-m", name], &[queries]).remark("pg_terminate_backend ends one"));
+        condition.on(name).next(target.sql_on(name, &[queries]).remark("pg_terminate_backend ends one"));
     }
 }

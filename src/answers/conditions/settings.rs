@@ -137,7 +137,7 @@ fn read_only(facts: &Facts<'_>, found: &mut Found) {
     let own = overrides.find(|it| it.setting.strip_prefix("postgresql.parameters.") == Some(READ_ONLY_PARAMETER));
     let text = format!("by {READ_ONLY_PARAMETER}, clients cannot write on {}, not even while it leads", all_of(&names));
     found.raise(READ_ONLY_AFTER_FAILOVER, text).next(match own.map(|own| (&own.removal, &own.origin)) {
-        Some((Some(removal), _)) => facts.target().sql(&["-m", names[0]], &[removal, "SELECT pg_reload_conf()"]),
+        Some((Some(removal), _)) => facts.target().sql_on(names[0], &[removal, "SELECT pg_reload_conf()"]),
         Some((None, file)) => facts.target().ctl("reload", &[]).lead(format!("remove it from {file}, and run")),
         None => change(facts, part, SettingsRole::Primary, &[(READ_ONLY_PARAMETER, "off")]),
     });

@@ -31,7 +31,7 @@ impl Health {
         self.by_topic(&conditions, &Vec::from_iter(self.readings.iter().filter(|reading| !reading.is_of_setup)))
     }
 
-    /// The findings of `doctor`: those of `check`, one for each risk, and the topics of the setup that are ok.
+    /// The findings of `doctor`: those of `check`, one for each kind of risk, and the topics of the setup that are ok.
     pub fn all_findings(&self) -> Vec<HealthFinding> {
         self.by_topic(&Vec::from_iter(self.all()), &Vec::from_iter(&self.readings))
     }
@@ -57,8 +57,8 @@ impl Health {
             done.push(topic);
             let own = conditions.iter().copied().filter(|condition| condition.kind.topic == topic);
             let (present, risks): (Vec<&Condition>, Vec<&Condition>) = own.partition(|it| self.is_present(it));
-            let bad = self.finding(&present).into_iter().chain(risks.iter().filter_map(|risk| self.finding(&[risk])));
-            let mut own = Vec::from_iter(bad);
+            let groups = std::iter::once(&present[..]).chain(risks.chunk_by(|one, other| one.kind == other.kind));
+            let mut own = Vec::from_iter(groups.filter_map(|conditions| self.finding(conditions)));
             if let Some(reading) = readings.iter().rfind(|reading| reading.topic == topic) {
                 own.extend(own.is_empty().then(|| HealthFinding::new(topic, Severity::Ok, &reading.text)));
                 own.iter_mut().for_each(|finding| (finding.value, finding.limit) = (reading.value, reading.limit));
@@ -71,7 +71,11 @@ impl Health {
     fn finding(&self, conditions: &[&Condition]) -> Option<HealthFinding> {
         let worst = conditions.iter().rev().max_by_key(|it| (it.kind.impact == Impact::Outage, it.severity))?;
         let text = Vec::from_iter(conditions.iter().map(|condition| condition.sentence())).join("; ");
-        let next = Vec::from_iter(self.steps(worst).iter().map(Step::inline)).join("; ");
+        // `doctor` is a list of things to do, so each risk has its steps there.
+        let advised = if self.is_present(worst) { std::slice::from_ref(worst) } else { conditions };
+        let mut steps = Vec::from_iter(advised.iter().flat_map(|condition| self.steps(condition)));
+        steps.dedup();
+        let next = Vec::from_iter(steps.iter().map(Step::inline)).join("; ");
         let finding = HealthFinding::new(worst.kind.topic, worst.severity, text).next(next);
         let conditions = conditions.iter().map(|condition| self.entry(condition)).collect();
         Some(HealthFinding { conditions, ..finding.caused_by(Some(worst.runbook)) })

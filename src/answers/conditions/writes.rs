@@ -60,7 +60,7 @@ fn raise<'a>(
             let text =
                 format!("all {limit} connections of {place} for applications are in use, most of them by {role}");
             let end = format!("{END_SESSIONS} usename = {} AND state = $$idle$$", sql_text(role));
-            let end = target.sql(&["-m", name], &[&end]).remark("ends its idle sessions; then make its pools smaller");
+            let end = target.sql_on(name, &[&end]).remark("ends its idle sessions; then make its pools smaller");
             found.raise(CONNECTIONS_USED_UP, text).next(end)
         }
         WriteObstacle::Locked { database, holder: LockHolder::Session { pid, role, is_idle, since } } => {
@@ -68,13 +68,16 @@ fn raise<'a>(
             let age = span(facts.now.saturating_sub(*since));
             let age = format!("its transaction began {age} ago{}", if *is_idle { ", and is idle" } else { "" });
             // When the operator pastes this, the process may have begun another transaction.
-            let end = format!("{END_SESSIONS} pid = {pid} AND xact_start < to_timestamp({})", since.saturating_add(1));
-            let end = target.sql(&["-m", name], &[&end]).remark("rolls its transaction back");
+            let end = format!(
+                "{END_SESSIONS} pid = {pid} AND xact_start < pg_catalog.to_timestamp({})",
+                since.saturating_add(1)
+            );
+            let end = target.sql_on(name, &[&end]).remark("rolls its transaction back");
             found.raise(STATEMENTS_LOCKED, text).detail(age).next(end)
         }
         WriteObstacle::Locked { database, holder: LockHolder::Prepared(id) } => {
             let text = format!("statements in database {database} wait for a lock of the prepared transaction {id}");
-            let end = target.sql(&["-d", database], &[&format!("ROLLBACK PREPARED {}", sql_text(id))]);
+            let end = target.sql_in(database, &[&format!("ROLLBACK PREPARED {}", sql_text(id))]);
             let condition = found.raise(STATEMENTS_LOCKED, text).say("let its transaction manager complete it");
             // Citus has committed the other halves of its own transactions, and the agents complete these.
             let is_plain = facts.view.groups == Groups::Plain;
@@ -82,7 +85,7 @@ fn raise<'a>(
         }
         WriteObstacle::Wraparound { database } => {
             let text = format!("{name} refuses writes, to prevent a wraparound of transaction IDs in {database}");
-            let vacuum = target.sql(&["-d", database], &["VACUUM"]);
+            let vacuum = target.sql_in(database, &["VACUUM"]);
             found.raise(WRAPAROUND_STOP, text).next(vacuum.lead("end old transactions and drop unused slots; then"))
         }
         WriteObstacle::Other => {
@@ -104,7 +107,7 @@ fn read_only<'a>(
     let target = facts.view.target(part);
     let reset = |object: &str| {
         let statement = format!("BEGIN READ WRITE; ALTER {object} RESET {READ_ONLY_PARAMETER}; COMMIT");
-        target.sql(&["-m", name], &[&statement]).remark("for new sessions")
+        target.sql_on(name, &[&statement]).remark("for new sessions")
     };
     let reload = || target.ctl("reload", &[name]);
     let (place, step): (&str, Step) = match origin {
@@ -115,7 +118,7 @@ fn read_only<'a>(
         }
         ReadOnlyOrigin::AlterSystem => {
             let statement = format!("ALTER SYSTEM RESET {READ_ONLY_PARAMETER}");
-            ("ALTER SYSTEM", target.sql(&["-m", name], &[&statement, "SELECT pg_reload_conf()"]))
+            ("ALTER SYSTEM", target.sql_on(name, &[&statement, "SELECT pg_reload_conf()"]))
         }
         ReadOnlyOrigin::AllRoles => ("ALTER ROLE ALL", reset("ROLE ALL")),
         ReadOnlyOrigin::File(file) => (file, removal_from_file(name, READ_ONLY_PARAMETER, file).then(reload())),

@@ -19,7 +19,7 @@ pub(super) struct AroundTable {
 pub(super) fn around_table(view: &MembersView, style: TermStyle) -> AroundTable {
     let health = Health::of(&Facts::of(view, style.now));
     let paragraph = |text: &str, shade| {
-        Vec::from_iter(wrapped("", &sentence(text), 2, style).lines().map(|line| styled(line, shade, style))).join("\n")
+        Vec::from_iter(wrapped("", text, 2, style).lines().map(|line| styled(line, shade, style))).join("\n")
     };
     let steps = |condition| Vec::from_iter(health.steps(condition).iter().map(Step::to_string));
     // The heading, the table and the warnings of the command say these.
@@ -28,9 +28,9 @@ pub(super) fn around_table(view: &MembersView, style: TermStyle) -> AroundTable 
     let is_hidden = |it: &Condition| view.rows().any(|row| !row.is_shown && it.member.as_ref() == Some(&row.name));
     let (mut lines, outage) = (AroundTable::default(), health.outage().filter(is_new));
     if let Some(outage) = outage {
-        lines.above = alarm(&sentence(&format!("Outage: {}", outage.sentence())), &steps(outage), style);
+        lines.above = alarm(&labelled("Outage", outage), &steps(outage), style);
     } else if health.present().next().is_none() && !view.has_untried_primary() && !view.is_out_of_reach {
-        lines.below.push(paragraph(&health.summary(view, style.now), Shade::Good));
+        lines.below.push(paragraph(&sentence(&health.summary(view, style.now)), Shade::Good));
     }
     let is_shown = |it: &&Condition| match it.kind.impact {
         Impact::Risk => it.severity == Severity::Critical,
@@ -39,13 +39,17 @@ pub(super) fn around_table(view: &MembersView, style: TermStyle) -> AroundTable 
     };
     for (index, condition) in health.all().filter(is_new).filter(is_shown).enumerate() {
         let label = if condition.severity == Severity::Critical { "Critical" } else { "Warning" };
-        lines.below.push(paragraph(&format!("{label}: {}", condition.sentence()), shade(condition.severity)));
+        lines.below.push(paragraph(&labelled(label, condition), shade(condition.severity)));
         if index == 0 && outage.is_none() {
             // A step stays on one line, so that its command can be copied.
             lines.below.extend(steps(condition).iter().map(|step| format!("  -> {}", printable::line(step))));
         }
     }
     lines
+}
+
+fn labelled(label: &str, condition: &Condition) -> String {
+    format!("{label}: {}{}", condition.sentence(), if condition.is_quoting { "" } else { "." })
 }
 
 const INTRODUCTION: &str = "\

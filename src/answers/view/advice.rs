@@ -114,8 +114,21 @@ impl Target<'_> {
         self.ctl("edit-config", &["--undo"])
     }
 
-    /// Runs statements, each in a transaction of its own. `options` of `pgherdctl psql` choose member and database.
-    pub fn sql(self, options: &[&str], statements: &[&str]) -> Step {
+    /// Runs statements on the server of a member, each in a transaction of its own. The superuser runs them, so they
+    /// must name a function with its schema if a user's function could fit its arguments better.
+    pub fn sql_on(self, member: &str, statements: &[&str]) -> Step {
+        self.sql(&["-m", member], statements)
+    }
+
+    /// The same in a database of the leader.
+    pub fn sql_in(self, database: &str, statements: &[&str]) -> Step {
+        // `psql` would take such a name for the address of another server, and send the password there.
+        let escaped = format!("dbname='{}'", database.replace('\\', r"\\").replace('\'', r"\'"));
+        let is_plain = !database.contains(['=', ':']) && !database.starts_with('-');
+        self.sql(&["-d", if is_plain { database } else { &escaped }], statements)
+    }
+
+    fn sql(self, options: &[&str], statements: &[&str]) -> Step {
         let statements = Vec::from_iter(statements.iter().flat_map(|statement| ["-c", statement]));
         self.ctl("psql", &[options, &["--"], &statements[..]].concat())
     }
@@ -152,6 +165,7 @@ mod tests {
         ] {
             assert_eq!(step.to_string(), expected);
         }
+        assert_eq!(plain.sql_in("' host=far", &[]).commands()[0][4], r"dbname='\' host=far'");
         assert_eq!(["a'b", "a$", "$$;$q$"].map(sql_text), ["$$a'b$$", "$q$a$$q$", "$qq$$$;$q$$qq$"]);
     }
 }

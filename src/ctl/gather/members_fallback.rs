@@ -66,7 +66,7 @@ async fn ask_without_keys(context: &Context<'_>, cluster: &str, groups: Groups) 
     let cache = MemberCache::new(context.environment, &context.settings, cluster);
     let is_configured = context.settings.scope.as_deref() == Some(cluster);
     let has_members = is_configured || !cache.load().is_empty() || !context.extended.member_urls.is_empty();
-    if !has_members || !context.personality().has_extensions() {
+    if !has_members || context.trusts_empty_dcs() {
         return None;
     }
     let mut targets = targets(context, &cache, groups);

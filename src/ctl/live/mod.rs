@@ -344,9 +344,8 @@ impl LiveCluster {
         let members = self.present_members(&survey);
         let commits_wait = members.first_waiting_commits().is_some();
         let health = Health::of(&Facts { survey: Some(&survey), ..Facts::of(&members, now.wall_ms / 1000) });
-        let outage = health.outage();
         // The silence of the DCS has a field of its own.
-        let others = health.present().filter(|it| Some(*it) != outage && it.kind != DCS_SILENT);
+        let problems = health.outages_first().filter(|it| it.kind != DCS_SILENT);
         LiveView {
             cluster: self.name.clone(),
             time_ms: now.wall_ms,
@@ -370,7 +369,7 @@ impl LiveCluster {
             summary: health.summary(&members, now.wall_ms / 1000),
             severity: health.severity(),
             conditions: health.present().map(|condition| health.entry(condition)).collect(),
-            problems: outage.into_iter().chain(others).map(Condition::sentence).collect(),
+            problems: problems.map(Condition::sentence).collect(),
             next: health.most_urgent().and_then(|it| health.steps(it).first().map(ToString::to_string)),
             outlook: outlook(&forecast(&survey)),
             events: self.events.iter().rev().map(LiveEvent::of).collect(),

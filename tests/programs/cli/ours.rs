@@ -281,7 +281,7 @@ async fn members_are_filtered_by_role_and_name_and_checked() {
     let well = run("list --check").await;
     assert!(well.ends_with("[exit] 0\n") && !well.contains("error: "), "{well}");
     let ill = run("list lags --check -m r00").await;
-    assert!(ill.contains("error: cluster lags: r05 is") || ill.contains("error: cluster lags: r06 is 1.5 MB"), "{ill}");
+    assert!(ill.contains("error: cluster lags: r05 is") || ill.contains("error: cluster lags: r06 is more"), "{ill}");
     assert!(ill.contains("error: cluster lags: x3 is starting") && ill.ends_with("[exit] 1\n"), "{ill}");
     let theirs = output_of(&cli, "patronictl -c ctl.yml list --check", "", &[]).await;
     assert!(theirs.ends_with("[exit] 2\n"), "{theirs}");

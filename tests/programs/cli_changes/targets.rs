@@ -114,7 +114,10 @@ async fn list_does_not_call_a_silent_member_running() {
     let output = run(&cluster, "list").await;
     let leader = output.stdout.lines().find(|line| line.starts_with("pg1")).unwrap();
     assert!(leader.contains("no answer") && !leader.contains("running"), "{output:?}");
-    assert!(output.stdout.contains("pg1 does not answer.\n  -> start the agent of pg1"), "{output:?}");
+    assert!(
+        output.stdout.contains("pg1 does not answer (it holds the leader key).\n  -> start the agent of pg1"),
+        "{output:?}"
+    );
     assert_eq!(run(&cluster, "list --check").await.exit, 1);
     let checked = run(&cluster, "check").await;
     assert!(checked.exit == 2 && checked.stdout.contains("pg1 does not answer"), "{checked:?}");

@@ -27,8 +27,9 @@ async fn fill_a_segment(cluster: &Cluster) {
 
 /// Two members, of which the first one leads, with a backup.
 async fn start() -> Cluster {
+    // The tests count segments, so the server must end none by itself.
     let settings = json!({"ttl": 20, "loop_wait": 1, "retry_timeout": 6, "synchronous_mode": true,
-                          "postgresql": {"use_pg_rewind": true}});
+                          "postgresql": {"use_pg_rewind": true, "parameters": {"archive_timeout": "1h"}}});
     let mut cluster = Cluster::new(Store::Embedded, &[AgentKind::Pgherd; 2], settings);
     cluster.make_dir("repository");
     let (engine, repository) = (cluster.write_script("engine", ENGINE), cluster.path("repository"));

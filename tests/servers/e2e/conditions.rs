@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tokio_postgres::{Client, NoTls};
 
 use super::diagnostics::live_view;
-use crate::support::harness::{AgentKind, Cluster, Store, signal, stderr, stdout};
+use crate::support::harness::{AgentKind, Cluster, PASSWORD, Store, signal, stderr, stdout};
 use crate::support::prerequisites::program;
 use crate::support::wait::Wait;
 
@@ -107,6 +107,7 @@ fn paste(cluster: &Cluster, step: &str) {
     let command = step[start..].split("   (").next().unwrap();
     cluster.write("pasted", &format!("pgherdctl() {{ {} \"$@\"; }}\n{command}\n", words.join(" ")));
     let mut shell = Command::new("sh");
+    shell.env("PGUSER", "postgres").env("PGPASSWORD", PASSWORD);
     shell.args(["-c", r"printf 'y\ny\n' | PAGER=cat script -qec 'sh pasted' /dev/null"]).current_dir(cluster.path(""));
     let output = shell.envs(ctl.get_envs().filter_map(|(name, value)| Some((name, value?)))).output().unwrap();
     assert!(output.status.success(), "{command}: {}{}", stdout(&output), stderr(&output));
@@ -249,7 +250,7 @@ async fn outages_of_the_leader_end_with_their_advice() {
     wait_calm(&cluster).await;
 
     // The key of the leader still says that its server runs.
-    let server = cluster.server_processes(cluster.settled_leader(LONG).await);
+    let server = cluster.server_processes(cluster.wait_leader(LONG, |_| true).await);
     server.iter().for_each(|pid| signal(*pid, "STOP"));
     let found = conditions(&cluster, "check");
     server.iter().for_each(|pid| signal(*pid, "CONT"));
@@ -322,18 +323,39 @@ async fn an_agent_that_cannot_start_and_the_loss_of_all_data_are_explained() {
     let mut cluster = cluster().await;
     cluster.terminate_agent(1, LONG);
     cluster.terminate_agent(0, LONG);
+    // A boot empties `/run`, and this machine may have no service manager that creates the directory again.
+    let directory = ["-d", "-m", "2775", "-o", "postgres", "-g", "postgres", "/run/postgresql"];
+    assert!(Command::new("install").args(directory).status().unwrap().success());
     let squatter = std::net::TcpListener::bind(("127.0.0.1", cluster.members[0].api_port)).unwrap();
     cluster.start(0);
     cluster.wait_agent_ended(0, LONG).await;
     drop(squatter);
+    // On a member's host, the commands use that member's file.
+    fs::remove_file(cluster.path("ctl.yml")).unwrap();
+    std::os::unix::fs::symlink("n0.yml", cluster.path("ctl.yml")).unwrap();
     wait_named_by(&cluster, &["check", "doctor", "explain"], members::AGENT_FAILS, "in use").await;
 
     fs::remove_dir_all(cluster.path("data-n0")).unwrap();
     cluster.start(0);
     let steps = wait_named(&cluster, members::NO_DATA, "no running member has its data").await;
-    assert!(steps[1].contains("pgherdctl remove e2e"), "{steps:?}");
+    assert!(steps.last().unwrap().contains("pgherdctl remove e2e"), "{steps:?}");
     cluster.run_ctl(&["remove", "e2e", "--yes"]);
     cluster.wait_leader(LONG, |leader| leader == 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_cluster_is_advised_the_limit_of_its_primary() {
+    let parameters = |limit: u32| json!({"parameters": {"max_connections": limit}});
+    let primary = Cluster::healthy(Store::Embedded, &[AgentKind::Pgherd], json!({"postgresql": parameters(60)})).await;
+    let upstream = json!({"host": "127.0.0.1", "port": primary.members[0].pg_port});
+    let settings = json!({"loop_wait": 2, "standby_cluster": upstream, "postgresql": parameters(30)});
+    let mut standby = Cluster::new(Store::Embedded, &[AgentKind::Pgherd], settings);
+    standby.start(0);
+    let pending = || conditions(&standby, "list").into_iter().find(|it| it["code"] == "RESTART_PENDING");
+    standby.run_ctl(&["wait", "--for", "healthy", "--timeout", "90"]);
+    standby.until("the pending restart", LONG, async || pending().is_some()).await;
+    paste(&standby, pending().unwrap()["next"][0].as_str().unwrap());
+    standby.until("a calm check", LONG, async || standby.ctl(&["check"]).status.success()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

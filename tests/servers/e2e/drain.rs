@@ -7,9 +7,8 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 use tokio_postgres::{Client, NoTls};
 
-use crate::e2e::conditions::wait_named_by;
-use pgherd::ctl::conditions::addresses::BALANCER_LACKS_LEADER;
 use crate::e2e::backup::count;
+use crate::e2e::conditions::wait_named_by;
 use crate::e2e::load_balancers::is_standby;
 use crate::e2e::pooler_chain::{PoolerChain, as_pooler_admin};
 use crate::support::harness::{AgentKind, Cluster, PASSWORD, Store, free_port, signal, stderr, stdout};
@@ -17,6 +16,7 @@ use crate::support::services::{Service, haproxy, haproxy_without};
 use crate::support::stores::DcsServer;
 use crate::support::wait::Wait;
 use crate::support::writer::{Writer, assert_nothing_lost};
+use pgherd::ctl::conditions::addresses::BALANCER_LACKS_LEADER;
 
 const LONG: Duration = Duration::from_secs(60);
 const HAPROXY: &str = "/usr/sbin/haproxy";

@@ -111,7 +111,7 @@ async fn missing_guard_is_reported_everywhere_and_prevents_leading_if_required()
         let metrics = cluster.get(i, "/metrics").await.is_some_and(|(_, page)| {
             page.lines().any(|line| line.starts_with("pgherd_guard_missing{") && line.ends_with(" 1"))
         });
-        let remark = format!("(see the agent's log): {}.", cluster.members[i].name);
+        let remark = format!("without a guard: {};", cluster.members[i].name);
         status && metrics && stdout(&cluster.ctl(&["list"])).contains(&remark)
     };
     let is_well = async |i: usize| cluster.status(i).await.is_some_and(|status| status.get("guard_missing").is_none());

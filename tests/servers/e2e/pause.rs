@@ -46,7 +46,7 @@ async fn maintenance_mode_leaves_the_servers_to_the_operator() {
         cluster.start(i);
     }
     cluster
-        .until("the end of maintenance mode", LONG, async || !cluster.run_ctl(&["list"]).contains("Maintenance mode"))
+        .until("the end of maintenance mode", LONG, async || !cluster.run_ctl(&["list"]).contains("maintenance mode"))
         .await;
     cluster.wait_healthy(LONG).await;
     assert_eq!((cluster.wait_leader(LONG, |_| true).await, cluster.postmaster(a)), (a, before), "{}", cluster.dump());

@@ -10,11 +10,11 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use crate::e2e::conditions::wait_named;
-use pgherd::ctl::conditions::{disk::LEADER_DISK_FULL, leader::LEADER_REFUSES_CONNECTIONS};
 use crate::e2e::emergencies::wait_told;
 use crate::e2e::power_failure::suspend_sender;
 use crate::support::harness::{AgentKind, Cluster, PASSWORD, Store, is_running, set_limit, signal, stderr, stdout};
 use crate::support::small_disk::SmallDisk;
+use pgherd::ctl::conditions::{disk::LEADER_DISK_FULL, leader::LEADER_REFUSES_CONNECTIONS};
 
 const OURS: [AgentKind; 2] = [AgentKind::Pgherd; 2];
 const LONG: Duration = Duration::from_secs(90);

@@ -68,7 +68,7 @@ fn every_answer_knows_the_own_etcd() {
         network::cut(0, Cut::Cable);
         lab.power_off(0);
         let outage = "etcd has no majority: 2 of 3 servers are silent, on host1, host3";
-        lab.wait("loss of etcd's leader", |lab| said(lab, 1, &["list"]).1.starts_with(outage));
+        lab.wait("loss of etcd's leader", |lab| said(lab, 1, &["list"]).1.starts_with(&format!("Outage: {outage}")));
         let commands: [(&[&str], i32); 5] = [
             (&["explain"], 7),
             (&["check"], 2),

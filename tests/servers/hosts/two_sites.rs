@@ -24,7 +24,7 @@ fn the_runbooks_lead_through_a_cut_link_a_lost_site_and_its_return() {
     with_sites(1, false, |sites| {
         upkeep::refusals_change_nothing(sites);
         sites.line.cut(true);
-        sites.wait_for_text(EAST, &["list"], "Site west has been silent");
+        sites.wait_for_text(EAST, &["list"], "site west has been silent");
         sites.follow(EAST, "link-down", "Check", "runbook link-down");
         sites.line.cut(false);
         sites.follow(WEST, "link-down", "Repair the link", "");
@@ -36,14 +36,14 @@ fn the_runbooks_lead_through_a_cut_link_a_lost_site_and_its_return() {
 
         sites.lose_east_with_rows();
         let lost_at = Instant::now();
-        sites.wait_for_text(WEST, &["list"], "Site east has been silent");
+        sites.wait_for_text(WEST, &["list"], "site east has been silent");
         sites.follow(WEST, "data-centre-lost", "Check", "runbook data-centre-lost");
         sites.follow(WEST, "data-centre-lost", "Take over", "Site west accepts writes");
         sites.follow(WEST, "data-centre-lost", "Proof", "CREATE TABLE");
         sites.wait_for_text(WEST, &["history"], " 102 ");
 
         sites.power_on(sites.hosts(EAST));
-        sites.wait_for_text(EAST, &["list"], "Site east is closed");
+        sites.wait_for_text(EAST, &["list"], "site east is closed");
         sites.follow(EAST, "data-centre-returns", "Check", "pgherdctl failover demo --site east");
         assert!(!sites.lab.ctl(0, &["wait", "--for", "leader", "--timeout", "1"]).status.success());
         sites.line.cut(false);

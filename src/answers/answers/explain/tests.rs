@@ -95,7 +95,10 @@ fn problems_of_other_members_are_shown_and_lost_members_are_known() {
     let cluster = ClusterBuilder::new(&["a", "ab"]).member_field("ab", "state", json!("stopped"));
     let cluster = cluster.with(|view| view.status.retain_slots = Some(vec!["a".to_owned(), "c_1".to_owned()]));
     let reasons = explained(&Question::Leader, cluster.clone()).reasons;
-    assert_eq!([&reasons[0], &reasons[2]], ["c_1 is missing (the leader keeps WAL for it)", "ab is stopped"]);
+    assert_eq!(
+        reasons[..3],
+        ["ab is stopped", "no replica replicates", "c_1 is missing (the leader keeps WAL for it)"]
+    );
     let lost = explained(&Question::Member("c-1".into()), cluster).answer;
     assert_eq!(lost, "c-1 has no member key in the DCS: its agent does not run, or cannot reach the DCS");
 }
@@ -234,7 +237,7 @@ fn a_failover_by_hand_is_proposed_to_the_running_server_with_the_most_wal() {
     assert!(proposed(&survey).next[0].starts_with("pgherdctl failover demo --candidate c "));
     survey.statuses.insert("c".into(), Ok(NodeStatus::parse(r#"{"state": "stopped"}"#).unwrap()));
     let explanation = proposed(&survey);
-    assert!(explanation.next[0].starts_with("pgherdctl failover demo --candidate b "), "{explanation:?}");
+    assert!(explanation.next[1].starts_with("pgherdctl failover demo --candidate b "), "{explanation:?}");
     assert!(explanation.reasons.contains(&"c cannot lead: its server is stopped".to_owned()), "{explanation:?}");
 }
 

@@ -1,9 +1,9 @@
 //! Commands that are killed, and a cluster that is lost.
 
-use crate::e2e::conditions::wait_named;
-use pgherd::ctl::conditions::logical::LINK_CLOSED;
 use super::{LONG, Move, ORDERS, shell, text};
+use crate::e2e::conditions::wait_named;
 use crate::support::services::Service;
+use pgherd::ctl::conditions::logical::LINK_CLOSED;
 
 /// Keeps the commit that decides from ending.
 const HOLD: &str = "CREATE FUNCTION pgherd_link.hold() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(99); END'; \

@@ -1,9 +1,9 @@
 //! Each refusal and each trap names its object, and its advice works.
 
-use crate::e2e::conditions::wait_named;
-use pgherd::ctl::conditions::logical::SUBSCRIPTION_FAILS;
 use super::{LONG, Move, OLD, ORDERS, advised, shell, text};
+use crate::e2e::conditions::wait_named;
 use crate::support::services::Service;
+use pgherd::ctl::conditions::logical::SUBSCRIPTION_FAILS;
 
 /// Objects of the source, and what `link create` says about them.
 const OBSTACLES: [(&str, &str); 14] = [

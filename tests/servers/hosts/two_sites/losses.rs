@@ -50,7 +50,7 @@ fn each_site_fails_over_within_itself() {
         sites.power_off(sites.hosts(EAST));
         let lost_at = Instant::now();
         sites.power_on(sites.hosts(EAST));
-        sites.wait_for_text(EAST, &["list"], "Site east is closed");
+        sites.wait_for_text(EAST, &["list"], "site east is closed");
         assert!(!sites.lab.ctl(0, &["forget", "--site", "west", "--yes"]).status.success());
         sites.assert_no_writes(EAST, lost_at);
         sites.follow(
@@ -81,7 +81,7 @@ fn a_site_that_had_no_power_follows_and_the_new_writer_has_backups() {
             sites.line.cut(stays_cut);
             sites.power_on(sites.hosts(EAST));
             if stays_cut {
-                sites.wait_for_text(EAST, &["list"], "Site east is closed");
+                sites.wait_for_text(EAST, &["list"], "site east is closed");
                 // That takes a minute, which is longer than every time limit of the rules.
                 let leader = sites.leader(EAST);
                 sites.lab.wait_for(leader, "neither writes nor streams");

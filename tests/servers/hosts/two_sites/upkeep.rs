@@ -92,7 +92,7 @@ fn the_wal_for_a_silent_site_does_not_fill_the_disk() {
         shell(&format!("rm {wal}/other"));
         write_segments();
         sites.line.cut(false);
-        sites.wait_for_text(WEST, &["list"], "Site west receives no WAL");
+        sites.wait_for_text(WEST, &["list"], "site west receives no WAL");
         sites.follow(WEST, "link-down", "The WAL is gone", "");
         sites.assert_all_rows();
         shell(&format!("umount --lazy {wal}"));
@@ -128,7 +128,7 @@ fn no_takeover_follows_an_interrupt_or_the_removal_of_the_site() {
     with_sites(1, false, |sites| {
         let (take_over, began) = (["failover", "--site", "west", "--yes"], Instant::now());
         sites.line.cut(true);
-        sites.wait_for_text(WEST, &["wait", "--for", "healthy", "--timeout", "1"], "site east is silent");
+        sites.wait_for_text(WEST, &["wait", "--for", "healthy", "--timeout", "1"], "site east has been silent");
         let west = sites.host(WEST);
         assert!(!sites.lab.succeeds_within(west, &take_over, Duration::from_secs(5)));
         let is_due = || !text(&sites.lab.ctl(west, &[&take_over[..], &["--dry-run"]].concat())).contains("waits");
