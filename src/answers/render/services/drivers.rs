@@ -58,9 +58,9 @@ async function connect() {
   }
 }
 // Without these, a closed connection ends the process.
-const log = error => console.error(error.message);
-pool.on('error', log);
-pool.on('connect', client => client.on('error', log));";
+const logPoolError = error => console.error(error.message);
+pool.on('error', logPoolError);
+pool.on('connect', client => client.on('error', logPoolError));";
 
 /// A client library.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
