@@ -348,7 +348,7 @@ fn start_node(
         server_health: ServerHealthReader::new(Arc::clone(server)),
         shared_load: SharedLoad::default(),
         forecast: LastForecast::default(),
-        conditions: LastConditions::default(),
+        conditions: LastConditions::new(ServerHealthReader::new(Arc::clone(server))),
     };
     (Arc::new(node), [work, following, prewarm].into_iter().chain(among_groups).collect())
 }

@@ -25,8 +25,9 @@ const MAX_AGE: Duration = Duration::from_secs(1);
 const SERVER_PERIOD: Duration = Duration::from_secs(30);
 
 /// What one request leaves for the next.
-#[derive(Default)]
 pub(crate) struct LastConditions {
+    /// `GET /server_health` has another reader, so that monitoring never makes a command wait.
+    reader: Arc<ServerHealthReader>,
     state: Mutex<State>,
     own_server: Arc<Mutex<ServerReports>>,
 }
@@ -41,16 +42,15 @@ struct State {
 }
 
 impl LastConditions {
+    pub(crate) fn new(reader: ServerHealthReader) -> Self {
+        Self { reader: Arc::new(reader), state: Mutex::default(), own_server: Arc::default() }
+    }
+
     /// The conditions to publish. `view` makes the view of the last snapshot.
-    pub(crate) fn of(
-        &self,
-        me: MemberName,
-        server: &ServerHealthReader,
-        view: impl FnOnce() -> MembersView,
-    ) -> Vec<RaisedCondition> {
+    pub(crate) fn of(&self, me: MemberName, view: impl FnOnce() -> MembersView) -> Vec<RaisedCondition> {
         let (mut state, now) = (self.state.lock(), Instant::now());
         if state.reading.as_ref().is_none_or(|(began, _)| now - *began >= SERVER_PERIOD) {
-            let reading = spawn::task(read(me, server.clone(), Arc::clone(&self.own_server)));
+            let reading = spawn::task(read(me, Arc::clone(&self.reader), Arc::clone(&self.own_server)));
             state.reading = Some((now, AbortOnDropHandle::new(reading)));
         }
         if state.derived_at.is_none_or(|at| now - at >= MAX_AGE) {
@@ -74,7 +74,7 @@ impl LastConditions {
     }
 }
 
-async fn read(me: MemberName, server: ServerHealthReader, reports: Arc<Mutex<ServerReports>>) {
+async fn read(me: MemberName, server: Arc<ServerHealthReader>, reports: Arc<Mutex<ServerReports>>) {
     let health = timeout(SERVER_PERIOD / 2, server.read()).await.unwrap_or_else(|late| Err(late.to_string()));
     *reports.lock() = [(me, health.map(|health| ServerReport { health, ahead_ms: (0, 0) }))].into();
 }

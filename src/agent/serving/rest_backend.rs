@@ -194,7 +194,7 @@ impl api::RestBackend for AgentNode {
     fn conditions(&self) -> Option<Vec<RaisedCondition>> {
         let (keys, me) = (self.shared.snapshot()?, self.shared.read(|state| state.node.name.clone()));
         let groups = self.files.local().citus.as_ref().map_or(Groups::Plain, |citus| Groups::One(citus.group.into()));
-        Some(self.conditions.of(me, &self.server_health, || members(&self.scope, groups, &keys, false)))
+        Some(self.conditions.of(me, || members(&self.scope, groups, &keys, false)))
     }
 
     async fn load(&self) -> Result<Arc<ClusterView>, DcsError> {

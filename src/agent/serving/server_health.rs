@@ -47,17 +47,16 @@ const LATEST_MAJOR: u32 = 30;
 const TIMELINE_DIGITS: usize = 8;
 
 /// Reads the state of one server.
-#[derive(Clone)]
 pub(crate) struct ServerHealthReader {
     server: Arc<Server>,
     /// One permit: held while there is a connection, and until the disk has answered.
     reading: Arc<Semaphore>,
-    collations: Arc<Mutex<IndexCollations>>,
+    collations: Mutex<IndexCollations>,
 }
 
 impl ServerHealthReader {
     pub(crate) fn new(server: Arc<Server>) -> Self {
-        Self { server, reading: Arc::new(Semaphore::new(1)), collations: Arc::default() }
+        Self { server, reading: Arc::new(Semaphore::new(1)), collations: Mutex::default() }
     }
 
     /// The size of all databases in bytes, and their locales; `None`: unknown.

@@ -2,14 +2,14 @@
 
 use super::released::nothing_of;
 pub use crate::conditions::Latency;
-use crate::conditions::{Facts, Health, dcs};
+use crate::conditions::{Facts, Health, quorum};
 use crate::documents::HealthFinding;
 use crate::view::{MembersView, Survey};
 use pgherd_dcs::StoreHealth;
 
 /// What is wrong and what to do, if a server of the DCS has other keys than the rest.
 pub fn divergence(health: &StoreHealth) -> Option<(String, String)> {
-    let finding = of_store(health, 0).finding_of(&[dcs::ETCD_DIVERGED])?;
+    let finding = of_store(health, 0).finding_of(&[quorum::ETCD_DIVERGED])?;
     Some((finding.text, finding.next?))
 }
 

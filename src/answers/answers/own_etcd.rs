@@ -2,7 +2,8 @@
 
 use super::all_of;
 use super::released::nothing_of;
-use crate::conditions::dcs::{ETCD_DEGRADED, ETCD_NO_MAJORITY};
+use crate::conditions::dcs::ETCD_NO_MAJORITY;
+use crate::conditions::quorum::ETCD_DEGRADED;
 use crate::conditions::{Facts, Health};
 use crate::documents::{Explanation, HealthFinding, Severity};
 use crate::view::{MembersView, Runbook};

@@ -1,8 +1,7 @@
 //! Whether WAL is archived, and backups are made.
 
 use super::disk::{DISK_LOW, LEADER_DISK_FULL};
-use super::facts::Facts;
-use super::facts::some;
+use super::facts::{Facts, some};
 use super::found::Found;
 use super::kind::{Kind, kinds};
 use crate::view::{Part, Row, ShownRole, Topic, span};

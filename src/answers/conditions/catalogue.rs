@@ -5,7 +5,7 @@ use super::found::Found;
 use super::kind::Kind;
 use super::{
     access, addresses, backups, citus, commits, damage, dcs, disk, failover, leader, logical, maintenance, members,
-    rejoining, replication, settings, two_sites, writes,
+    quorum, rejoining, replication, settings, two_sites, writes,
 };
 
 type Find = fn(&Facts<'_>, &mut Found);
@@ -19,6 +19,7 @@ const FILES: &[(&[&Kind], Find)] = &[
     (writes::KINDS, writes::find),
     (commits::KINDS, commits::find),
     (replication::KINDS, replication::find),
+    (quorum::KINDS, quorum::find),
     (two_sites::KINDS, two_sites::find),
     (citus::KINDS, citus::find),
     (addresses::KINDS, addresses::find),

@@ -1,7 +1,6 @@
 //! Whether pages, indexes and transaction IDs are sound.
 
-use super::facts::Facts;
-use super::facts::some;
+use super::facts::{Facts, some};
 use super::found::Found;
 use super::kind::{Kind, kinds};
 use crate::answers::all_of;

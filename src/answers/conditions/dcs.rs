@@ -1,18 +1,13 @@
-//! Whether the DCS answers, quickly, and survives the loss of a server.
-
-use std::collections::BTreeSet;
+//! Whether the DCS answers, and quickly.
 
 use super::commits::COMMITS_WAIT;
-use super::facts::Facts;
-use super::facts::{Latency, some};
+use super::facts::{Facts, Latency};
 use super::found::Found;
 use super::kind::{Kind, kinds};
 use super::leader::{LEADER_DOWN, NO_LEADER};
 use super::members::{MEMBER_MISSING, REPLICA_DOWN};
-use crate::answers::all_of;
-use crate::view::{Step, Survey, ViewSource, advice_in_group};
-use pgherd_cluster::etcd_state::{EtcdProblem, EtcdState};
-use pgherd_dcs::StoreHealth;
+use super::quorum::steps;
+use crate::view::{Step, Survey, ViewSource};
 
 kinds! {
     /// The cluster's own etcd has no majority.
@@ -28,16 +23,6 @@ kinds! {
         .metric(false)
         .alert("PgherdDcsUnreachable")
         .explains(&[NO_LEADER, COMMITS_WAIT]);
-    /// A server of the cluster's own etcd does not work, or is lacking.
-    ETCD_DEGRADED = Kind::fault("dcs").may_pass().metric(false).explains(&[DCS_SERVERS_SILENT]);
-    /// Servers of the DCS do not work. It is critical if the DCS cannot lose another one.
-    DCS_SERVERS_SILENT = Kind::risk("quorum");
-    /// The DCS has too few servers to survive the loss of one.
-    DCS_WITHOUT_SPARE = Kind::risk("quorum");
-    /// The etcd servers have different keys.
-    ETCD_DIVERGED = Kind::risk("quorum").critical();
-    /// The servers of the DCS could not be asked.
-    DCS_SERVERS_UNKNOWN = Kind::doubt("quorum");
     /// A request to the DCS took more than a tenth of `retry_timeout`. More than half of it is critical.
     DCS_SLOW = Kind::risk("dcs");
 }
@@ -55,26 +40,9 @@ pub(super) fn find(facts: &Facts<'_>, found: &mut Found) {
         let log = view.log_step(member).remark("a running primary writes them again, or says there what it needs");
         found.raise(DCS_KEYS_LOST, "the DCS has lost the keys of the cluster, whose members run").next(log);
     }
-    for problem in view.etcd_problems() {
-        found.raise(ETCD_DEGRADED, &problem.text).steps(steps(facts, &problem));
-    }
     if let Some((survey, latency)) = facts.survey.zip(facts.latency) {
-        speed(survey, latency, check.clone(), found);
+        speed(survey, latency, check, found);
     }
-    match (facts.store, &view.etcd) {
-        (None, _) => {}
-        (Some(Err(why)), _) => {
-            found.raise(DCS_SERVERS_UNKNOWN, "the servers of the DCS are not known").because(Some(why)).next(check);
-        }
-        (Some(Ok(health)), Some(etcd)) if health.diverged.is_empty() => own_servers(facts, etcd, found),
-        (Some(Ok(health)), _) => servers(health, found),
-    }
-}
-
-/// The state of etcd has its advice as text, because `pgherd` prints it, too.
-fn steps(facts: &Facts<'_>, problem: &EtcdProblem) -> Vec<Step> {
-    let target = facts.target();
-    problem.next.iter().map(|text| Step::say(advice_in_group(text, target.cluster, target.groups))).collect()
 }
 
 fn speed(survey: &Survey, latency: Latency, check: Step, found: &mut Found) {
@@ -89,50 +57,5 @@ fn speed(survey: &Survey, latency: Latency, check: Step, found: &mut Found) {
     if worst > budget / 10.0 {
         let condition = found.raise(DCS_SLOW, text).critical_if(worst > budget / 2.0).next(check);
         condition.say("give the DCS faster disks and a quieter network, or raise retry_timeout and ttl");
-    }
-}
-
-fn servers(health: &StoreHealth, found: &mut Found) {
-    if let Some(first) = health.diverged.first() {
-        let names = health.diverged.join(", ");
-        let text = format!(
-            "the etcd servers have different keys, so members may see different leaders: {names} against the rest"
-        );
-        let condition =
-            found.raise(ETCD_DIVERGED, text).next(Step::run(&["pgherdctl", "dcs", "replace", "--host", first]));
-        condition.say("in another etcd, remove this server and add it without data");
-        return;
-    }
-    let all = health.servers.len();
-    let Some(spare) = all.checked_sub(1).map(|others| others / 2) else { return };
-    // The version, without the server's role.
-    let states = Vec::from_iter(health.servers.iter().filter_map(|it| it.state.as_deref().ok()?.split(',').next()));
-    let versions = Vec::from_iter(BTreeSet::from_iter(states.iter().copied())).join(", ");
-    found.setup("quorum", format!("all {all} servers of the DCS answer ({versions})")).value(states.len() as f64);
-    if let Some(silent) = some(health.servers.iter().filter(|it| it.state.is_err()).map(|it| it.address.as_str())) {
-        let text = format!("{} of {all} servers of the DCS do not answer: {}", silent.len(), all_of(&silent));
-        let condition = found.raise(DCS_SERVERS_SILENT, text).critical_if(silent.len() >= spare);
-        condition.say("start them again: the DCS needs a majority of its servers");
-    } else if spare == 0 {
-        let text = format!("the DCS does not survive the loss of a server (of {all})");
-        found.raise(DCS_WITHOUT_SPARE, text).say("use three servers, on different hosts");
-    }
-}
-
-fn own_servers(facts: &Facts<'_>, etcd: &EtcdState, found: &mut Found) {
-    let (names, silent) = (Vec::from_iter(etcd.voters().map(|host| host.name.as_str())), etcd.silent_voters());
-    let versions = BTreeSet::from_iter(etcd.voters().filter_map(|host| host.version.as_deref()));
-    let is_old = versions.iter().any(|version| version.starts_with("3.4."));
-    let age = if is_old { "; its makers have not mended 3.4 since June 2026" } else { "" };
-    let text = format!("the etcd servers of {} answer ({}){age}", all_of(&names), Vec::from_iter(versions).join(", "));
-    found.setup("quorum", text).value((names.len() - silent.len()) as f64);
-    let needed = etcd.needed_hosts();
-    if let Some(problem) = facts.view.etcd_outage().or_else(|| facts.view.etcd_problems().into_iter().next()) {
-        let condition = found.raise(DCS_SERVERS_SILENT, etcd.dependence().unwrap_or_else(|| problem.text.clone()));
-        condition.critical_if(!etcd.has_majority || (!needed.is_empty() && !silent.is_empty()));
-        condition.steps(steps(facts, &problem));
-    } else if let Some(text) = etcd.dependence().or_else(|| etcd.need_of(needed.first()?)) {
-        let invite = facts.target().ctl("invite", &[]).lead("use three hosts, if need be one with --arbiter");
-        found.raise(DCS_WITHOUT_SPARE, text).next(invite);
     }
 }

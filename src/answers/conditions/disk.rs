@@ -2,8 +2,7 @@
 
 use serde_json::Value;
 
-use super::facts::Facts;
-use super::facts::some;
+use super::facts::{Facts, some};
 use super::found::Found;
 use super::kind::{Kind, kinds};
 use super::leader::LEADER_REFUSES_CONNECTIONS;

@@ -1,7 +1,6 @@
 //! Whether the loss of the leader would end in a quick and safe failover.
 
-use super::facts::Facts;
-use super::facts::some;
+use super::facts::{Facts, some};
 use super::found::Found;
 use super::kind::{Kind, kinds};
 use crate::answers::forecast::{forecast, is_guarded};

@@ -1,8 +1,7 @@
 //! Whether logical replication runs, and stays exact through a failover. A consumer must get no change that the next
 //! leader lacks, and must find its slot there. A subscription must confirm no change that the next leader lacks.
 
-use super::facts::Facts;
-use super::facts::some;
+use super::facts::{Facts, some};
 use super::found::Found;
 use super::kind::{Kind, kinds};
 use super::settings::change;

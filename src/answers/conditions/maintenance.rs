@@ -2,8 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::facts::Facts;
-use super::facts::some;
+use super::facts::{Facts, some};
 use super::failover::NO_SUCCESSOR;
 use super::found::Found;
 use super::kind::{Kind, kinds};

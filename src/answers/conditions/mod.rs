@@ -19,6 +19,7 @@ pub mod leader;
 pub mod logical;
 pub mod maintenance;
 pub mod members;
+pub mod quorum;
 pub mod rejoining;
 pub mod replication;
 pub mod settings;

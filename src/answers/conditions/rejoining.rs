@@ -1,7 +1,6 @@
 //! Whether a member gets the leader's data, by a copy or a rewind, and may log in for them.
 
-use super::facts::Facts;
-use super::facts::some;
+use super::facts::{Facts, some};
 use super::found::Found;
 use super::kind::{Kind, kinds};
 use super::members::{NO_DATA, REPLICA_DOWN};

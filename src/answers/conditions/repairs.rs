@@ -30,7 +30,7 @@ pub(super) fn repairs(facts: &Facts<'_>, part: &Part, row: &Row, error: Option<&
     if !steps.is_empty() {
         return steps;
     }
-    match (error, row.report.connecting_since) {
+    match (error, row.report.connecting_since.filter(|_| !row.has_damaged_files())) {
         (None, _) if facts.decisions.is_none() => vec![target.ctl("explain", &[name])],
         (None, Some(since)) => {
             let minutes = format!("{}min", facts.now.saturating_sub(since).max(0) / 60 + 1);

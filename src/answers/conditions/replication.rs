@@ -23,7 +23,10 @@ kinds! {
     /// A replica is on another timeline than the leader.
     TIMELINE_DIFFERS = FAULT.may_pass().explains_own(&[REPLICA_BEHIND]);
     /// The server of a replica does not let its agent in.
-    REPLICA_REFUSES_CONNECTIONS = FAULT.see(Runbook::ConnectionsRefused).alert("PgherdRefusesConnections");
+    REPLICA_REFUSES_CONNECTIONS = FAULT
+        .see(Runbook::ConnectionsRefused)
+        .alert("PgherdRefusesConnections")
+        .explains_own(&[REPLICA_NOT_STREAMING]);
     /// The cluster has replicas, and none of them replicates.
     NO_REPLICA = Kind::fault("replication").critical().may_pass().alert("PgherdNoFailover");
     /// A replica lags by more than `maximum_lag_on_failover`, or than the limit of `check`.

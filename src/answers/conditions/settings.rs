@@ -2,8 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::facts::Facts;
-use super::facts::some;
+use super::facts::{Facts, some};
 use super::found::Found;
 use super::kind::{Kind, kinds};
 use super::repairs::removal_from_file;

@@ -124,6 +124,17 @@ fn a_healthy_cluster_is_calm_also_while_a_member_copies() {
 }
 
 #[test]
+fn a_lost_host_has_one_step() {
+    let next = with_facts("c=null & etcd=VVv", Groups::Plain, |facts, survey| {
+        explain_facts(facts, survey, &Question::Leader).next
+    });
+    assert!(
+        matches!(&next[..], [start, forget] if start.starts_with("on c: ") && forget.contains("forget")),
+        "{next:?}"
+    );
+}
+
+#[test]
 fn the_root_cause_comes_first_and_a_way_out_follows_its_step() {
     let changes = "config.synchronous_mode=true & config.synchronous_mode_strict=true & a.key.pending_restart=true & \
                    a.server.barred_roles=[rep] & b.key.replication_state=null & c.key.replication_state=null";

@@ -9,6 +9,7 @@ use crate::{Context, CtlError, Exit};
 use pgherd_answers::answers::citus::impact_of_failover;
 use pgherd_answers::answers::consumers::Consumers;
 use pgherd_answers::answers::forecast::forecast;
+use pgherd_answers::conditions::{Facts, Health};
 use pgherd_answers::render::answers;
 
 /// Arguments of `forecast`.
@@ -32,9 +33,16 @@ pub(super) async fn run(context: &Context<'_>, args: &ForecastArgs) -> Result<Ex
     if let (Some(consumers), Some(next)) = (Consumers::of(&survey.view, &reports), forecast.successors.first()) {
         forecast.consumers = consumers.losses(next);
     }
-    forecast.sites.extend(pgherd_answers::answers::two_sites::loss(&survey.members()));
+    let members = survey.members();
+    forecast.sites.extend(pgherd_answers::answers::two_sites::loss(&members));
     let group = gather::citus::own_group(context, name).await;
     forecast.shards = group.map(|(group, report)| impact_of_failover(report.as_ref(), group));
+    let health =
+        Health::of(&Facts { survey: Some(&survey), ..Facts::of(&members, context.ui.timestamp().as_second()) });
+    // The forecast itself begins with waiting commits, or with the lack of a leader.
+    if let Some(outage) = health.outage().filter(|_| forecast.commit_wait.is_none() && forecast.leader.is_some()) {
+        context.ui.warn(&format!("cluster {name} has an outage: {}", outage.sentence()))?;
+    }
     let format = context.extended.format.unwrap_or_default();
     pager::styled(context, &answers::forecast(&forecast, format, context.ui.stdout_style()))?;
     Ok(if forecast.has_successor() { Exit::Done } else { Exit::NoCandidate })

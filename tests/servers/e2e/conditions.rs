@@ -56,7 +56,7 @@ async fn is_alerted(cluster: &Cluster, kind: &Kind) -> bool {
     cluster.write("alerts_test.yml", &json!({"rule_files": ["alerts.yml"], "tests": [test]}).to_string());
     let mut promtool = Command::new(program("/usr/bin/promtool", "prometheus").unwrap());
     let output = promtool.args(["test", "rules"]).arg(cluster.path("alerts_test.yml")).output().unwrap();
-    print!("{}", stderr(&output));
+    assert!(output.status.success() || stderr(&output).contains("got:"), "{}", stderr(&output));
     output.status.success()
 }
 
@@ -89,7 +89,6 @@ pub async fn wait_named_by(cluster: &Cluster, commands: &[&str], kind: &Kind, ev
     if kind.impact == Impact::Outage {
         assert_eq!(cluster.ctl(&["check"]).status.code(), Some(2), "{}", kind.code);
     }
-    println!("{}", stdout(&cluster.ctl(&["explain"])));
     serde_json::from_value(steps).unwrap()
 }
 
@@ -165,7 +164,7 @@ async fn every_view_says_why_an_application_cannot_write() {
     let cluster = cluster().await;
     run(&cluster, 0, &["ALTER SYSTEM SET default_transaction_read_only = on", "SELECT pg_reload_conf()"]).await;
     let steps = wait_named(&cluster, writes::READ_ONLY, "ALTER SYSTEM").await;
-    assert!(write(&cluster).await.is_err());
+    assert!(write(&cluster).await.is_err() && stderr(&cluster.ctl(&["forecast"])).contains("has an outage"));
     paste(&cluster, &steps[0]);
     wait_calm(&cluster).await;
 
