@@ -26,9 +26,12 @@ const MEMBERS: [&str; 3] = ["node1", "node2", "node3"];
 const HOME: &str = "operator";
 
 /// What differs between two runs, and its replacement before the comparison.
-const VARIABLE: [(&str, &str); 6] = [
+const VARIABLE: [(&str, &str); 8] = [
     // The steps of a switchover: the command prints the states that it happens to see.
     (r"(?m)^ *\d+\.\d s  .*\n", ""),
+    // The summary after a switchover: a new leader reports that it takes writes, and its size, some seconds later.
+    (r"(?m)^Healthy: .*\n(No server accepted)", "$1"),
+    (r"members, \d+ MB,", "members,"),
     (r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d+", "TIME"),
     (r"\(system \d+\)", "(system ID)"),
     (r"\b(pgherd|Patroni) \d[\d.]*", "$1 VERSION"),
