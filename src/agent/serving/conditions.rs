@@ -1,5 +1,5 @@
 //! The conditions of the cluster for `GET /metrics`: the diagnosis of `pgherdctl`, from the last snapshot of the DCS
-//! and from the member's own server. Nothing is read unless somebody asks for the metrics.
+//! and from the member's own server. The agent computes them only when a client requests the metrics.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -25,7 +25,7 @@ const DISK_LIMIT: Duration = Duration::from_millis(100);
 /// Time between two looks at what `pgherd up` says about the record.
 const MARKER_PERIOD: Duration = Duration::from_secs(5);
 
-/// The same on a host that belongs to no fleet yet.
+/// The agent waits this long between two looks if its host belongs to no fleet yet.
 const NO_MARKER_PERIOD: Duration = Duration::from_secs(30);
 
 /// Lets the member publish why `pgherd up` cannot use the fleet's record, until the task is dropped.

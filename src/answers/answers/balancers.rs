@@ -29,7 +29,7 @@ pub fn step(target: Target<'_>) -> Step {
     target.ctl("generate haproxy", &[]).lead(lead).remark("with the same options; then restart HAProxy")
 }
 
-/// The same as text.
+/// Returns the advice of `step` as text for a message.
 pub fn advice(cluster: &str) -> String {
     step(Target { cluster, groups: Groups::Plain }).inline()
 }

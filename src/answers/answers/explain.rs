@@ -74,7 +74,7 @@ pub fn explain(survey: &Survey, question: &Question, decisions: &BTreeMap<String
     explain_facts(&Facts { decisions: Some(decisions), ..Facts::of(&survey.members(), now) }, survey, question)
 }
 
-/// Explains a cluster that only its members report, whatever the question is. `None`: nothing is wrong with it.
+/// Explains a cluster without DCS keys from its members' reports. Returns `None` if they show no problem.
 pub fn explain_without_keys(facts: &Facts<'_>) -> Option<Explanation> {
     let health = Health::of(facts);
     let first = health.most_urgent()?;

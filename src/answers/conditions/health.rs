@@ -52,7 +52,7 @@ impl Health {
         is_felt(condition) || self.all().any(|other| is_felt(other) && explains(condition, other))
     }
 
-    /// The same conditions for a view whose first line is its verdict.
+    /// Returns the present conditions with outages first, for a view whose first line is its verdict.
     pub fn outages_first(&self) -> impl Iterator<Item = &Condition> {
         let of = |is_outage| self.present().filter(move |it| (it.kind.impact == Impact::Outage) == is_outage);
         of(true).chain(of(false))

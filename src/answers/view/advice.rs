@@ -120,7 +120,7 @@ impl Target<'_> {
         self.sql(&["-m", member], statements)
     }
 
-    /// The same in a database of the leader.
+    /// Returns the step that runs `statements` in a database of the leader.
     pub fn sql_in(self, database: &str, statements: &[&str]) -> Step {
         // `psql` would take such a name for the address of another server, and send the password there.
         let escaped = format!("dbname='{}'", database.replace('\\', r"\\").replace('\'', r"\'"));

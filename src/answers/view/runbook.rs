@@ -77,7 +77,7 @@ impl Runbook {
         self.step().to_string()
     }
 
-    /// The same command as advice.
+    /// Returns the step that shows this runbook.
     pub fn step(self) -> Step {
         Step::run(&["pgherdctl", "runbook", self.name()])
     }
