@@ -71,7 +71,7 @@ async fn pass_traps(it: &Move) {
     it.old.sql("ALTER TABLE orders ADD extra int; UPDATE orders SET extra = 1");
     let stopped = it.link("list", 1, &["stopped", "demo lacks column extra of table public.orders"]);
     for command in ["pgherdctl check", "pgherdctl doctor"] {
-        let warns = async || text(&shell(&it.cluster, command).output().unwrap()).contains("receive no changes");
+        let warns = async || text(&shell(&it.cluster, command).output().unwrap()).contains("receives no changes");
         it.cluster.until(command, LONG, warns).await;
     }
     let counts = async |number: &str| {
