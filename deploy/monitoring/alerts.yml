@@ -1,11 +1,11 @@
 # Alert rules for Prometheus. Members that run Patroni have only a part of the metrics.
-# `pgherdctl generate prometheus` configures the job that reads the metrics.
+# `pgherdctl generate prometheus` configures the job that reads the metrics. With Citus, each target needs the label `group`.
 # If you serve the book with a web server, replace file:///usr/share/doc/pgherd/book by its address.
 groups:
 - name: pgherd
   rules:
   - alert: PgherdNoLeader
-    expr: sum by (scope) (patroni_primary + patroni_standby_leader) == 0
+    expr: sum by (scope, group) (patroni_primary + patroni_standby_leader) == 0
     for: 30s
     labels: {severity: critical}
     annotations:
@@ -14,7 +14,7 @@ groups:
       runbook_url: file:///usr/share/doc/pgherd/book/runbooks/no-leader.html
       description: "`pgherdctl explain {{ $labels.scope }}` shows the reason."
   - alert: PgherdSeveralPrimaries
-    expr: sum by (scope) (patroni_primary) > 1
+    expr: sum by (scope, group) (patroni_primary) > 1
     for: 30s
     labels: {severity: critical}
     annotations:
@@ -62,9 +62,9 @@ groups:
   - alert: PgherdNoFailover
     # Members that run Patroni do not know who would be promoted.
     expr: >-
-      (max by (scope) (pgherd_failover_candidates) == 0 unless max by (scope) (patroni_is_paused) == 1
-      or sum by (scope) (patroni_replica * patroni_postgres_streaming) == 0)
-      and count by (scope) (up{job=~"pgherd-.*"}) > 1
+      (max by (scope, group) (pgherd_failover_candidates) == 0 unless max by (scope, group) (patroni_is_paused) == 1
+      or sum by (scope, group) (patroni_replica * patroni_postgres_streaming) == 0)
+      and count by (scope, group) (up{job=~"pgherd-.*"}) > 1
     for: 2m
     labels: {severity: critical}
     annotations:
@@ -97,8 +97,8 @@ groups:
   - alert: PgherdReplicationLag
     # The position of a server that is down is 0. A delayed replica lags on purpose.
     expr: >-
-      max by (scope) (patroni_xlog_location)
-      - on (scope) group_right () (patroni_xlog_replayed_location > 0 and patroni_replica == 1
+      max by (scope, group) (patroni_xlog_location)
+      - on (scope, group) group_right () (patroni_xlog_replayed_location > 0 and patroni_replica == 1
       unless pgherd_apply_delay_seconds > 0)
       > 100e6
     for: 5m
@@ -153,6 +153,17 @@ groups:
       runbook: pgherdctl runbook connections-refused
       runbook_url: file:///usr/share/doc/pgherd/book/runbooks/connections-refused.html
       description: "`pgherdctl list {{ $labels.scope }}` shows the reason. A switchover lets another member lead."
+  - alert: PgherdBalancerLacksLeader
+    expr: >-
+      (pgherd_load_balancers and patroni_primary == 1)
+      < on (scope, group) group_left max by (scope, group) (pgherd_load_balancers)
+    for: 1m
+    labels: {severity: critical}
+    annotations:
+      summary: "A load balancer does not check {{ $labels.name }}, which leads cluster {{ $labels.scope }}"
+      runbook: pgherdctl runbook connections-refused
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/connections-refused.html
+      description: "Its clients cannot write. `pgherdctl explain {{ $labels.scope }}` shows its address."
   - alert: PgherdCertificateExpires
     expr: pgherd_certificate_expiry_timestamp_seconds - time() < 14 * 86400
     for: 1h
@@ -172,7 +183,7 @@ groups:
       runbook_url: file:///usr/share/doc/pgherd/book/runbooks/certificates.html
       description: "The last secret stays in force until the agent is restarted. `pgherdctl doctor {{ $labels.scope }}` names the setting."
   - alert: PgherdMaintenanceMode
-    expr: max by (scope) (patroni_is_paused) == 1
+    expr: max by (scope, group) (patroni_is_paused) == 1
     for: 1h
     labels: {severity: warning}
     annotations:
@@ -193,6 +204,14 @@ groups:
 - name: pgherd-conditions
   rules:
   - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="DCS_REFUSES_WRITES"})
+    for: 2m
+    labels: {code: DCS_REFUSES_WRITES}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The DCS answers, but refuses the writes of members, which therefore cannot take over."
+      runbook: pgherdctl runbook dcs-down
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/dcs-down.html
+  - alert: PgherdCondition
     expr: max by (scope, group, member, severity) (pgherd_condition{code="ROLE_BARRED"})
     for: 5m
     labels: {code: ROLE_BARRED}
@@ -200,6 +219,14 @@ groups:
       summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: A role of the members' configuration has expired, or may not log in."
       runbook: pgherdctl runbook replica-behind
       runbook_url: file:///usr/share/doc/pgherd/book/runbooks/replica-behind.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="SUPERUSER_LOST"})
+    for: 2m
+    labels: {code: SUPERUSER_LOST}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The role with which the agents work in PostgreSQL is no superuser."
+      runbook: pgherdctl runbook settings
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/settings.html
   - alert: PgherdCondition
     expr: max by (scope, group, member, severity) (pgherd_condition{code="BOOTSTRAP_FAILS"})
     for: 2m
@@ -262,6 +289,14 @@ groups:
     labels: {code: REPLICA_DOWN}
     annotations:
       summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: A standby does not answer, or its server does not run. It is ok while a copy of the data goes well."
+      runbook: pgherdctl runbook member-down
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/member-down.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="SERVER_CRASHES"})
+    for: 5m
+    labels: {code: SERVER_CRASHES}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: Processes of a server keep crashing, and each crash ends all its sessions."
       runbook: pgherdctl runbook member-down
       runbook_url: file:///usr/share/doc/pgherd/book/runbooks/member-down.html
   - alert: PgherdCondition
@@ -537,6 +572,14 @@ groups:
       runbook: pgherdctl runbook group-lost
       runbook_url: file:///usr/share/doc/pgherd/book/runbooks/group-lost.html
   - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="LEADER_UNREACHED"})
+    for: 30s
+    labels: {code: LEADER_UNREACHED}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The server of the leader runs, and no other member reaches it. Then clients hardly do."
+      runbook: pgherdctl runbook connections-refused
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/connections-refused.html
+  - alert: PgherdCondition
     expr: max by (scope, group, member, severity) (pgherd_condition{code="LEADER_DISK_FULL"})
     for: 30s
     labels: {code: LEADER_DISK_FULL}
@@ -680,6 +723,22 @@ groups:
       summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: After an upgrade, indexes may give wrong answers until they are rebuilt."
       runbook: pgherdctl runbook data-damaged
       runbook_url: file:///usr/share/doc/pgherd/book/runbooks/data-damaged.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="CLIENTS_FAIL"})
+    for: 30s
+    labels: {code: CLIENTS_FAIL}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The primary keeps refusing the logins or writes of applications, and commits no other write."
+      runbook: pgherdctl runbook connections-refused
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/connections-refused.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="SOME_CLIENTS_FAIL"})
+    for: 5m
+    labels: {code: SOME_CLIENTS_FAIL}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The primary keeps refusing some applications, or all writes fail because of their statements or data."
+      runbook: pgherdctl runbook connections-refused
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/connections-refused.html
   - alert: PgherdCondition
     expr: max by (scope, group, member, severity) (pgherd_condition{code="MAINTENANCE_MODE"}) unless on (scope) ALERTS{alertname="PgherdMaintenanceMode"}
     for: 5m

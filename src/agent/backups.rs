@@ -41,6 +41,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The repository is read again after this time, because another member or an operator may have made a backup.
 const READ_INTERVAL: Duration = Duration::from_secs(300);
 
+/// While archiving fails, the repository is read after this time, because its backups may be gone, too.
+const READ_INTERVAL_IN_DOUBT: Duration = Duration::from_secs(30);
+
 /// Orders the backups while this member leads, and caches the content of the repository.
 pub(super) struct Backups {
     server: Arc<Server>,
@@ -59,6 +62,8 @@ struct RepositoryState {
     role_since: Option<Instant>,
     /// The section `backup` of the configuration in the last round.
     config: Option<BackupConfig>,
+    /// The `archive_command` of the last round.
+    archive_command: Option<String>,
     /// When the repository was last read.
     read_at: Option<Instant>,
     checks: RepositoryChecks,
@@ -276,9 +281,14 @@ impl Backups {
             }
         }
         self.record_waiting_points(leads, stop).await;
+        let fails = self.shared.read(|state| state.instance.archiving.is_some_and(|it| it.failures_in_row > 0));
+        let interval = if fails { READ_INTERVAL_IN_DOUBT } else { READ_INTERVAL };
         let must_read = {
-            let state = self.state.lock();
-            (leads && !state.checks.is_read) || state.read_at.is_none_or(|at| at.elapsed() >= READ_INTERVAL)
+            let command = self.server.installation().config().parameters.get("archive_command").cloned();
+            let mut state = self.state.lock();
+            // Another command may have left a gap.
+            let is_changed = std::mem::replace(&mut state.archive_command, command) != state.archive_command;
+            (leads && (is_changed || !state.checks.is_read)) || state.read_at.is_none_or(|at| at.elapsed() >= interval)
         };
         if must_read {
             self.read(stop).await;

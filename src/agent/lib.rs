@@ -5,6 +5,7 @@ mod citus;
 pub mod commands;
 mod config;
 mod cycle;
+mod dcs_refusal;
 pub mod fencing;
 mod file_thread;
 pub mod lifecycle;

@@ -62,6 +62,7 @@ use super::serving::fleet::FleetChecks;
 use super::serving::gateway::Gateway;
 use super::serving::live_status::LiveStatusCache;
 use super::serving::login_check::LoginCheck;
+use super::serving::other_ports;
 use super::serving::postgres_log::PostgresLog;
 use super::serving::rest_backend::AgentNode;
 use super::serving::server_health::ServerHealthReader;
@@ -329,6 +330,8 @@ fn start_node(
     let (operations, work) = AgentOperations::start(server, &shared, &ports, peers, (driver, citus.clone()), stop);
     let following = Arc::clone(&rotation);
     let following = AbortOnDropHandle::new(spawn::task_on(&ports.helpers, async move { following.follow().await }));
+    let leader_port = other_ports::watch_leader(Arc::clone(&shared), Arc::clone(server));
+    let leader_port = AbortOnDropHandle::new(spawn::task_on(&ports.helpers, leader_port));
     let node = AgentNode {
         fleet: FleetChecks::new(files, server, &gateway),
         citus,
@@ -350,7 +353,7 @@ fn start_node(
         forecast: LastForecast::default(),
         conditions: LastConditions::new(ServerHealthReader::new(Arc::clone(server))),
     };
-    (Arc::new(node), [work, following, prewarm].into_iter().chain(among_groups).collect())
+    (Arc::new(node), [work, following, prewarm, leader_port].into_iter().chain(among_groups).collect())
 }
 
 /// Tells systemd that the loop works, as `GET /liveness` does. This runs on the loop's thread, so a blocked thread is

@@ -43,7 +43,12 @@ pub trait Peers: Send + Sync {
     ) -> BTreeMap<MemberName, Result<Option<Lsn>, String>>;
 
     /// Sends `POST /site` to one member. The answer or failure arrives within two seconds.
-    async fn tell_site(&self, api_url: &str, message: &SiteMessage) -> Result<SiteMessage, RequestRefusal>;
+    async fn tell_site(&self, api_url: &str, message: &SiteMessage) -> Result<SiteMessage, String>;
+
+    /// Sends the message as [`Self::tell_site`] does, and returns the code of a refusal, too.
+    async fn exchange_with_site(&self, api_url: &str, message: &SiteMessage) -> Result<SiteMessage, RequestRefusal> {
+        Ok(self.tell_site(api_url, message).await?)
+    }
 }
 
 /// The settings that result from the local files and the dynamic configuration.

@@ -29,6 +29,7 @@ use super::logs::event_log::EventLog;
 use super::logs::journal::Journal;
 use super::ports::ReloadScope;
 use super::sites::SiteLink;
+use crate::dcs_refusal::DcsRefusal;
 
 /// Minimum time between two log lines about refused failsafe requests. Anyone who reaches the REST API can send them.
 const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -71,8 +72,10 @@ pub struct AgentState {
     pub(super) leader_position: PastPosition,
     /// The failsafe topology as last read, kept while the DCS is unreachable; empty before the first load.
     pub failsafe: Option<BTreeMap<MemberName, String>>,
-    /// When a snapshot was last read, in seconds since the epoch; 0: never.
+    /// When a snapshot was last read from a DCS that also answered writes, in seconds since the epoch; 0: never.
     pub dcs_last_seen: u64,
+    /// The DCS has not answered the last write of the member key.
+    pub(crate) is_publishing_unanswered: bool,
     /// The latest time at which the next cycle starts.
     pub next_cycle: Instant,
     /// The restart that is scheduled.
@@ -128,6 +131,8 @@ pub struct AgentState {
     pub(super) is_warming: bool,
     /// See [`pgherd_cluster::MemberReport::groups`].
     pub(super) groups: Option<GroupsReport>,
+    /// The last refusals of the DCS.
+    pub(crate) dcs_refusal: Option<DcsRefusal>,
     /// See [`pgherd_cluster::MemberReport::former_name`].
     pub(super) former_name: Option<MemberName>,
 }
@@ -177,6 +182,7 @@ impl SharedState {
             leader_position: PastPosition::default(),
             failsafe: Some(BTreeMap::new()),
             dcs_last_seen: 0,
+            is_publishing_unanswered: false,
             next_cycle: Instant::now(),
             scheduled_restart: None,
             published: Map::new(),
@@ -190,6 +196,7 @@ impl SharedState {
             is_warming: false,
             groups: None,
             former_name: None,
+            dcs_refusal: None,
             unable_from: None,
             last_decision: (0, String::new()),
             advice: None,
@@ -256,7 +263,10 @@ impl SharedState {
         let (now, cycles) = (Instant::now(), 2 * state.settings.loop_wait);
         state.leader_position.record(now, view.last_lsn(), cycles);
         state.snapshot = Some((Arc::clone(view), now));
-        state.dcs_last_seen = since_epoch.as_secs();
+        // An etcd server without a majority may still answer reads from its own copy.
+        if !state.is_publishing_unanswered {
+            state.dcs_last_seen = since_epoch.as_secs();
+        }
     }
 
     /// Drops the cached snapshot after a failed read.

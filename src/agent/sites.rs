@@ -164,7 +164,12 @@ impl SiteLink {
     /// # Errors
     ///
     /// The sender does not belong to these two sites.
-    pub fn answer(&self, message: SiteMessage) -> Result<SiteMessage, RequestRefusal> {
+    pub fn answer(&self, message: SiteMessage) -> Result<SiteMessage, String> {
+        self.answer_with_code(message).map_err(|refusal| refusal.text)
+    }
+
+    /// Answers as [`Self::answer`] does, with the code of a refusal.
+    pub fn answer_with_code(&self, message: SiteMessage) -> Result<SiteMessage, RequestRefusal> {
         let why =
             if self.has_settings.load(Ordering::SeqCst) { disowned() } else { "it has not read its DCS yet".into() };
         let answer = self.with(|known| self.hear(known, message).map(|()| known.message(&self.lease)));

@@ -12,7 +12,6 @@ use tokio::time::Instant;
 
 use pgherd_cluster::access::{AccessRole, Logins, NamedLogin, Requester, digest};
 use pgherd_cluster::backup::BackupState;
-use pgherd_cluster::operations::refusal::RequestRefusal;
 use pgherd_cluster::operations::running::{Run, RunState};
 use pgherd_cluster::rotation::HostReport;
 use pgherd_cluster::sites::contact::{SiteMessage, SiteState};
@@ -369,7 +368,7 @@ impl RestBackend for FakeNode {
         None
     }
 
-    fn answer_site(&self, message: SiteMessage) -> Result<SiteMessage, RequestRefusal> {
+    fn answer_site(&self, message: SiteMessage) -> Result<SiteMessage, String> {
         Ok(message)
     }
 

@@ -101,6 +101,18 @@ pub(super) fn forecast(facts: &NodeFacts, forecast: &FailoverForecast) -> String
     page.text
 }
 
+/// Returns the number of load balancers as a metric. It follows those of [`render`].
+pub(super) fn balancers(facts: &NodeFacts, count: usize) -> String {
+    let mut page = Page::new(facts, 256);
+    page.series(
+        "gauge",
+        "pgherd_load_balancers",
+        "How many load balancers keep checking this member for writes.",
+        count,
+    );
+    page.text
+}
+
 /// Returns the metrics of the cluster's conditions. They follow those of [`render`].
 pub(super) fn conditions(facts: &NodeFacts, conditions: &[RaisedCondition]) -> String {
     let mut page = Page::new(facts, 512);

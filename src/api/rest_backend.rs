@@ -140,7 +140,12 @@ pub trait RestBackend: Send + Sync + 'static {
     async fn rotate_for_site(&self, request: SiteRotation) -> Result<Value, String>;
 
     /// Answers a message of either site, or says why its sender is a stranger.
-    fn answer_site(&self, message: SiteMessage) -> Result<SiteMessage, RequestRefusal>;
+    fn answer_site(&self, message: SiteMessage) -> Result<SiteMessage, String>;
+
+    /// Answers as [`Self::answer_site`] does, with the code of a refusal.
+    fn exchange_with_site(&self, message: SiteMessage) -> Result<SiteMessage, RequestRefusal> {
+        Ok(self.answer_site(message)?)
+    }
 
     /// Returns the state of the cluster's backups; `None` if none are configured on this member.
     fn backups(&self) -> Option<BackupState>;

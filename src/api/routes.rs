@@ -142,7 +142,9 @@ async fn metrics_page(node: &dyn RestBackend) -> ApiResponse {
         let forecast = node.failover_forecast().map(|forecast| metrics::forecast(snapshot.facts, &forecast));
         let backups = node.backups().map(|state| metrics::backups(snapshot.facts, &state));
         let conditions = node.conditions().map(|conditions| metrics::conditions(snapshot.facts, &conditions));
+        let balancers = node.routing().balancers().into_values().filter(|keeps_asking| *keeps_asking).count();
         let page = metrics::render(snapshot)
+            + &metrics::balancers(snapshot.facts, balancers)
             + &String::from_iter([forecast, backups, fleet, conditions].into_iter().flatten());
         ApiResponse::full(StatusCode::OK, metrics::CONTENT_TYPE, page)
     })

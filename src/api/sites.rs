@@ -10,8 +10,9 @@ use pgherd_cluster::sites::refusal_of_edit;
 
 /// `POST /site`.
 pub(super) fn exchange(node: &dyn RestBackend, request: &ApiRequest) -> Result<ApiResponse, ApiResponse> {
-    let answer =
-        node.answer_site(request.body.parse()?).map_err(|why| ApiResponse::refusal(StatusCode::CONFLICT, why))?;
+    let answer = node
+        .exchange_with_site(request.body.parse()?)
+        .map_err(|why| ApiResponse::refusal(StatusCode::CONFLICT, why))?;
     Ok(ApiResponse::json(StatusCode::OK, &answer))
 }
 

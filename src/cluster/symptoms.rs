@@ -20,6 +20,14 @@ pub enum FailingStep {
     Slot,
     /// Reading or writing the record of the fleet.
     FleetRecord,
+    /// The server's processes, which keep crashing.
+    Server,
+    /// A new connection to the port of the leader's server.
+    LeaderPort,
+    /// A write of the member's key or the leader key, which the DCS refuses. Only the member's status has this error.
+    DcsWrite,
+    /// The agent's work in PostgreSQL, because its role is no superuser.
+    Superuser,
     /// A step that only a newer version knows.
     #[serde(other)]
     Other,
@@ -30,7 +38,7 @@ pub enum FailingStep {
 pub struct StepError {
     /// What has failed.
     pub step: FailingStep,
-    /// The subscription or the slot.
+    /// The subscription, the slot, the leader or the role.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub object: Option<String>,
     /// One line in the words of the program that has failed, without secrets.
@@ -67,6 +75,17 @@ pub enum WriteObstacle {
         /// The database with the oldest transaction ID.
         database: String,
     },
+    /// The server's log shows that logins or writes keep failing.
+    ClientsFail {
+        /// PostgreSQL's message; `None`: it may contain data.
+        error: Option<String>,
+        /// The role whose logins are refused.
+        role: Option<String>,
+        /// The server is the cause, and commits no write of another client either.
+        is_outage: bool,
+    },
+    /// The server has not answered the last checks.
+    NoAnswer,
     /// An obstacle that only a newer version knows.
     #[serde(other)]
     Other,

@@ -4,6 +4,8 @@
 //! start, a stop, a clone) is running, only the job changes the server's state; otherwise each probe does.
 
 mod archiving;
+mod client_errors;
+mod crashes;
 mod custom_bootstrap;
 mod data_size;
 mod disk_space;
@@ -16,6 +18,7 @@ mod files;
 mod follow;
 mod hot_pages;
 mod last_words;
+mod log_tail;
 mod logical_check;
 mod new_connections;
 mod probe;
@@ -227,6 +230,11 @@ impl Server {
         self.inner.set_step_error(step, message);
     }
 
+    /// Replaces the errors of a step that has objects. Each error is the object's name and the message.
+    pub fn set_step_errors(&self, step: FailingStep, errors: &[(String, String)]) {
+        self.inner.set_step_errors(step, errors);
+    }
+
     /// The number of statements that clients run; `None`: the server does not answer.
     pub async fn running_statements(&self) -> Option<u32> {
         self.inner.run_query(QUERY_LIMIT, |client| Box::pin(query::running_statements(client))).await.ok()
@@ -249,6 +257,12 @@ impl ServerInner {
         }
     }
 
+    fn set_step_errors(&self, step: FailingStep, errors: &[(String, String)]) {
+        if self.errors.lock().set_objects(step, errors) {
+            self.events.notify_one();
+        }
+    }
+
     /// The postmaster, while it runs as a primary.
     fn running_primary(&self) -> Option<Postmaster> {
         let is_running = self.installation.state().0 == PostgresState::Running;
@@ -256,15 +270,14 @@ impl ServerInner {
         known.postmaster.filter(|_| is_running && known.is_primary)
     }
 
-    /// Runs a query whose result is one JSON value. `None`: it has failed.
-    async fn read_json<T: DeserializeOwned>(&self, text: &str) -> Option<T> {
+    /// Runs a query whose result is one JSON value.
+    async fn read_json<T: DeserializeOwned>(&self, text: &str) -> Result<T, ConnectionFailure> {
         let asked = self.run_query(QUERY_LIMIT, |client| {
             let text = text.to_owned();
             Box::pin(async move { query::json(client, &text).await })
         });
-        let value = asked.await.map_err(|failure| failure.message().to_owned());
-        let read = value.and_then(|value| serde_json::from_value(value).map_err(|error| error.to_string()));
-        read.inspect_err(|why| tracing::debug!("a check of the server has failed: {why}")).ok()
+        let parse = |value| serde_json::from_value(value).map_err(|it| ConnectionFailure::Refused(it.to_string()));
+        asked.await.and_then(parse).inspect_err(|why| tracing::debug!("a check of the server has failed: {why:?}"))
     }
 
     /// Runs a query on a pooled connection to the local server, or on a new one if no pooled connection works.
@@ -701,7 +714,7 @@ impl Postgres for Server {
         let inner = &self.inner;
         let session = inner.session().await?;
         let elsewhere = |database: String| async move { inner.connect_local(Some(&database)).await };
-        let failures = slots::sync(&session, sync, elsewhere).await?;
+        let failures = slots::sync_with_failures(&session, sync, elsewhere).await?;
         let failures = Vec::from_iter(failures.into_iter().map(|(name, error)| (name, error.to_string())));
         inner.errors.lock().set_objects(FailingStep::Slot, &failures);
         self.inner.sessions.put_back(session);

@@ -18,13 +18,26 @@ use super::client::connection::in_time;
 use super::client::query;
 
 /// Creates, drops and advances the server's slots as wanted. Logs a step that fails and continues with the others; the
-/// next cycle tries again. `connect` opens a connection to another database. Returns the slots that could not be
-/// created, each with its error.
+/// next cycle tries again. `connect` opens a connection to another database.
 ///
 /// # Errors
 ///
 /// Fails only if the present slots cannot be read.
-pub async fn sync<C, F, S>(client: &Client, sync: &SlotSync, connect: C) -> Result<Vec<(String, PgError)>, PgError>
+pub async fn sync<C, F, S>(client: &Client, sync: &SlotSync, connect: C) -> Result<(), PgError>
+where
+    C: Fn(String) -> F,
+    F: Future<Output = Result<S, PgError>>,
+    S: Deref<Target = Client>,
+{
+    sync_with_failures(client, sync, connect).await.map(drop)
+}
+
+/// Does the work of [`sync`], and returns the slots that could not be created, each with its error.
+pub(crate) async fn sync_with_failures<C, F, S>(
+    client: &Client,
+    sync: &SlotSync,
+    connect: C,
+) -> Result<Vec<(String, PgError)>, PgError>
 where
     C: Fn(String) -> F,
     F: Future<Output = Result<S, PgError>>,

@@ -104,7 +104,7 @@ fn every_alert_links_to_a_runbook_that_names_it() {
 
 #[test]
 fn every_topic_of_a_finding_has_a_runbook_that_names_it() {
-    let topics = BTreeSet::from_iter(pgherd::ctl::conditions::catalogue().map(|kind| kind.topic).chain(["poolers"]));
+    let topics = BTreeSet::from_iter(pgherd::ctl::conditions::catalogue().map(|kind| kind.topic));
     assert!(topics.len() > 40, "{topics:?}");
     for topic in topics {
         let runbook = Runbook::of_topic(topic).unwrap_or_else(|| panic!("{topic} has no runbook"));

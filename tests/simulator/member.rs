@@ -66,7 +66,11 @@ struct SimPeers {
 
 #[async_trait]
 impl Peers for SimPeers {
-    async fn tell_site(&self, api_url: &str, message: &SiteMessage) -> Result<SiteMessage, RequestRefusal> {
+    async fn tell_site(&self, api_url: &str, message: &SiteMessage) -> Result<SiteMessage, String> {
+        self.exchange_with_site(api_url, message).await.map_err(|refusal| refusal.text)
+    }
+
+    async fn exchange_with_site(&self, api_url: &str, message: &SiteMessage) -> Result<SiteMessage, RequestRefusal> {
         let process = Arc::clone(&self.processes.lock()[self.index]);
         let sent = self.servers.far.get().unwrap().send(&self.servers, self.index, api_url, message);
         process.run(timeout(Duration::from_secs(2), sent)).await.unwrap_or_else(|_| Err("timed out".into()))

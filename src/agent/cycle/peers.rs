@@ -108,7 +108,11 @@ impl Peers for RestPeers {
         self.client().for_data(own.cloned()).ask_all(members).await
     }
 
-    async fn tell_site(&self, api_url: &str, message: &SiteMessage) -> Result<SiteMessage, RequestRefusal> {
+    async fn tell_site(&self, api_url: &str, message: &SiteMessage) -> Result<SiteMessage, String> {
+        self.exchange_with_site(api_url, message).await.map_err(|refusal| refusal.text)
+    }
+
+    async fn exchange_with_site(&self, api_url: &str, message: &SiteMessage) -> Result<SiteMessage, RequestRefusal> {
         let answer = self.client().post(api_url, SITE_PATH, Some(&serde_json::json!(message))).await;
         let answer = answer.map_err(|error| error.to_string())?;
         match answer.status {

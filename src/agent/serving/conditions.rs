@@ -47,7 +47,12 @@ impl LastConditions {
     }
 
     /// The conditions to publish. `view` makes the view of the last snapshot.
-    pub(crate) fn of(&self, me: MemberName, view: impl FnOnce() -> MembersView) -> Vec<RaisedCondition> {
+    pub(crate) fn of(
+        &self,
+        me: MemberName,
+        dcs_refusal: Option<&str>,
+        view: impl FnOnce() -> MembersView,
+    ) -> Vec<RaisedCondition> {
         let (mut state, now) = (self.state.lock(), Instant::now());
         if state.reading.as_ref().is_none_or(|(began, _)| now - *began >= SERVER_PERIOD) {
             let reading = spawn::task(read(me, Arc::clone(&self.reader), Arc::clone(&self.own_server)));
@@ -55,8 +60,11 @@ impl LastConditions {
         }
         if state.derived_at.is_none_or(|at| now - at >= MAX_AGE) {
             let (view, servers) = (view(), self.own_server.lock());
-            let health =
-                Health::of(&Facts { servers: Some(&servers), ..Facts::of(&view, SystemClock.now_ms() / 1000) });
+            let health = Health::of(&Facts {
+                servers: Some(&servers),
+                dcs_refusal,
+                ..Facts::of(&view, SystemClock.now_ms() / 1000)
+            });
             let with_time = |condition: &Condition| {
                 let entry = health.entry(condition);
                 let severity = severity_word(entry.severity);

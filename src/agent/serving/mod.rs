@@ -7,6 +7,7 @@ pub(super) mod fleet;
 pub(super) mod gateway;
 pub(super) mod live_status;
 pub(super) mod login_check;
+pub(super) mod other_ports;
 pub(super) mod postgres_log;
 pub(super) mod rest;
 pub(super) mod rest_backend;

@@ -50,6 +50,7 @@ use crate::citus::CitusMember;
 use crate::config::configuration::ConfigFiles;
 use crate::cycle::failover_forecast::LastForecast;
 use crate::cycle::task::chain;
+use crate::dcs_refusal::DcsRefusal;
 use crate::fencing::guard;
 use crate::logs::logging::Log;
 use crate::operations::AgentOperations;
@@ -135,6 +136,13 @@ impl api::RestBackend for AgentNode {
                 backup: state.backup.clone().filter(|_| holds_lock),
                 sites: self.shared.sites.report(),
                 knows_sites: state.settings.sites.is_some(),
+                last_errors: state
+                    .instance
+                    .last_errors
+                    .iter()
+                    .cloned()
+                    .chain(state.dcs_refusal.as_ref().and_then(DcsRefusal::error))
+                    .collect(),
                 ..MemberReport::of_server(&state.instance)
             },
             stopped_subscriptions: state.instance.monitor.as_ref().and_then(|it| it.stopped_subscriptions).unwrap_or(0),
@@ -194,7 +202,8 @@ impl api::RestBackend for AgentNode {
     fn conditions(&self) -> Option<Vec<RaisedCondition>> {
         let (keys, me) = (self.shared.snapshot()?, self.shared.read(|state| state.node.name.clone()));
         let groups = self.files.local().citus.as_ref().map_or(Groups::Plain, |citus| Groups::One(citus.group.into()));
-        Some(self.conditions.of(me, || members(&self.scope, groups, &keys, false)))
+        let refusal = self.shared.read(|state| Some(state.dcs_refusal.as_ref()?.error()?.message));
+        Some(self.conditions.of(me, refusal.as_deref(), || members(&self.scope, groups, &keys, false)))
     }
 
     async fn load(&self) -> Result<Arc<ClusterView>, DcsError> {
@@ -294,8 +303,12 @@ impl api::RestBackend for AgentNode {
         self.shared.sites.state()
     }
 
-    fn answer_site(&self, message: SiteMessage) -> Result<SiteMessage, RequestRefusal> {
+    fn answer_site(&self, message: SiteMessage) -> Result<SiteMessage, String> {
         self.shared.sites.answer(message)
+    }
+
+    fn exchange_with_site(&self, message: SiteMessage) -> Result<SiteMessage, RequestRefusal> {
+        self.shared.sites.answer_with_code(message)
     }
 
     fn hot_pages(&self) -> Option<Arc<HotPages>> {
@@ -304,7 +317,7 @@ impl api::RestBackend for AgentNode {
 
     async fn server_health(&self) -> Result<ServerHealth, String> {
         let (view, me) = (self.shared.snapshot().unwrap_or_default(), self.facts().name);
-        let (health, unreached) = tokio::join!(self.server_health.read(), super::server_health::unreached(&view, &me));
+        let (health, unreached) = tokio::join!(self.server_health.read(), super::other_ports::unreached(&view, &me));
         let mut health = ServerHealth { unreached, load_balancers: Some(self.routing.balancers()), ..health? };
         self.shared.read(|state| {
             let InstanceState { unready_slots, broken_slots, .. } = &state.instance;

@@ -8,7 +8,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use futures::future::join_all;
 use serde_json::{Map, Value};
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, Semaphore};
@@ -16,15 +15,12 @@ use tokio::time::timeout;
 
 use super::collations::IndexCollations;
 use pgherd_api::server_health::{ServerHealth, SettingOverride, WalSlot};
-use pgherd_cluster::{ClusterView, MemberName};
-use pgherd_config::address::join_host_port;
 use pgherd_config::by_role::SettingsRole;
 use pgherd_config::parameters::is_controlled;
 use pgherd_config::postgresql::LOCAL_ONLY;
 use pgherd_config::{LocalConfig, PostgresConfig};
 use pgherd_io::clock::{Clock, SystemClock};
 use pgherd_io::files::free_bytes;
-use pgherd_io::reach::reach;
 use pgherd_io::spawn;
 use pgherd_postgres::client::connection::CONNECT_LIMIT;
 use pgherd_postgres::client::query;
@@ -33,9 +29,6 @@ use pgherd_postgres::{Server, version};
 
 /// How long the disk may take.
 const DISK_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// How long a connection to another member may take. TCP repeats a lost first packet after a second.
-const REACH_TIMEOUT: Duration = Duration::from_millis(1200);
 
 /// The largest number of databases in a list.
 const MAX_DATABASES: usize = 20;
@@ -144,18 +137,6 @@ fn leave_out_roles(settings: &mut BTreeMap<String, String>, config: &PostgresCon
             settings.extend(config.in_role(SettingsRole::Primary).parameters.remove_entry(name));
         }
     }
-}
-
-/// The other members whose running server does not take a connection from this host, with the causes.
-pub(crate) async fn unreached(view: &ClusterView, me: &MemberName) -> BTreeMap<String, String> {
-    let others = view.members.iter().filter(|member| member.name != *me && member.state_text() == "running");
-    let attempts = others.map(|member| async move {
-        let (host, port) = member.address()?;
-        let why =
-            timeout(REACH_TIMEOUT, reach(&host, port)).await.unwrap_or_else(|_| Err("no answer".to_owned())).err()?;
-        Some((member.name.to_string(), format!("{}: {why}", join_host_port(&host, port))))
-    });
-    join_all(attempts).await.into_iter().flatten().collect()
 }
 
 /// The settings of the member's own configuration that have priority over the dynamic one. `path`: of that file.

@@ -34,7 +34,7 @@ pub(crate) async fn run(link: Arc<SiteLink>, ports: Ports) {
             let (link, peers, message) = (Arc::clone(&link), Arc::clone(&ports.peers), message.clone());
             let asked_at = Instant::now();
             questions.push(AbortOnDropHandle::new(spawn::task(async move {
-                link.note_answer(&member, message.leads, asked_at, peers.tell_site(&api_url, &message).await);
+                link.note_answer(&member, message.leads, asked_at, peers.exchange_with_site(&api_url, &message).await);
             })));
         }
     }

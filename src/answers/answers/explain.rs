@@ -4,7 +4,9 @@
 use std::collections::BTreeMap;
 
 use crate::conditions::vacancy::Vacancy;
-use crate::conditions::{Condition, Facts, Health, Impact, commits, leader, maintenance, members, replication, writes};
+use crate::conditions::{
+    Condition, Facts, Health, Impact, clients, commits, leader, maintenance, members, replication, writes,
+};
 use crate::documents::{ChanceWord, Explanation, MemberChance, RequirementWord, Severity};
 use crate::view::{
     Mode, Row, Runbook, ShownRole, Step, Survey, bytes, cause, copied, fast_failover, in_state, pause, shown_role,
@@ -219,7 +221,7 @@ impl Explainer<'_> {
         let is_own =
             |it: &&Condition| is_standby && it.kind.topic == "replication" && it.member.as_deref() == Some(leader);
         let worst = self.health.outage().or_else(|| self.health.faults().find(is_own));
-        let is_partly = self.health.all().any(|condition| condition.kind == writes::DATABASE_READ_ONLY);
+        let has = |kind| self.health.all().any(|it| it.kind == kind && it.member.as_deref() == Some(leader));
         // Then the fault may be in the network of this computer.
         let is_cut_off = self.survey.statuses.values().all(Result::is_err) && view.own_agent_error.is_none();
         explanation.answer = match worst {
@@ -236,7 +238,11 @@ impl Explainer<'_> {
             None if view.has_untried_primary() => {
                 format!("{leader} leads cluster {cluster} as a primary; writes were not tried")
             }
-            None if is_partly => format!("{leader} leads cluster {cluster}, but not every database accepts writes"),
+            None if has(clients::SOME_CLIENTS_FAIL) => format!("{leader} leads cluster {cluster}, but clients fail"),
+            None if has(members::SERVER_CRASHES) => format!("{leader} leads cluster {cluster}, but keeps crashing"),
+            None if has(writes::DATABASE_READ_ONLY) => {
+                format!("{leader} leads cluster {cluster}, but not every database accepts writes")
+            }
             None => format!("{leader} leads cluster {cluster} and takes writes"),
         };
         self.tell(explanation, |condition| Some(condition) != worst);

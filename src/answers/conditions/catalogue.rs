@@ -4,8 +4,8 @@ use super::facts::Facts;
 use super::found::Found;
 use super::kind::Kind;
 use super::{
-    access, addresses, backups, citus, commits, damage, dcs, disk, failover, leader, logical, maintenance, members,
-    quorum, rejoining, replication, settings, two_sites, writes,
+    access, addresses, backups, citus, clients, commits, contact, damage, dcs, disk, failover, leader, logical,
+    maintenance, members, poolers, quorum, rejoining, replication, settings, two_sites, writes,
 };
 
 type Find = fn(&Facts<'_>, &mut Found);
@@ -13,6 +13,7 @@ type Find = fn(&Facts<'_>, &mut Found);
 /// Among equally urgent conditions, and among the possible causes of one, the earlier file comes first.
 const FILES: &[(&[&Kind], Find)] = &[
     (dcs::KINDS, dcs::find),
+    (contact::KINDS, contact::find),
     (rejoining::KINDS, rejoining::find),
     (members::KINDS, members::find),
     (leader::KINDS, leader::find),
@@ -28,9 +29,11 @@ const FILES: &[(&[&Kind], Find)] = &[
     (logical::KINDS, logical::find),
     (settings::KINDS, settings::find),
     (damage::KINDS, damage::find),
+    (clients::KINDS, clients::find),
     (maintenance::KINDS, maintenance::find),
     (failover::KINDS, failover::find),
     (access::KINDS, access::find),
+    (poolers::KINDS, poolers::find),
 ];
 
 /// All entries.

@@ -7,7 +7,8 @@ use super::kind::{Kind, kinds};
 use super::leader::{LEADER_DOWN, NO_LEADER};
 use super::members::{MEMBER_MISSING, REPLICA_DOWN};
 use super::quorum::steps;
-use crate::view::{Step, Survey, ViewSource};
+use crate::view::{Runbook, Step, Survey, ViewSource};
+use pgherd_cluster::symptoms::FailingStep;
 
 kinds! {
     /// The cluster's own etcd has no majority.
@@ -16,13 +17,22 @@ kinds! {
         .alert("PgherdDcsUnreachable")
         .explains(&[NO_LEADER, LEADER_DOWN, MEMBER_MISSING, REPLICA_DOWN]);
     /// The DCS has lost the keys of a cluster whose members run.
-    DCS_KEYS_LOST = Kind::fault("dcs").critical().may_pass().metric(false).explains(&[NO_LEADER, COMMITS_WAIT]);
+    DCS_KEYS_LOST = Kind::fault("dcs")
+        .critical()
+        .may_pass()
+        .metric(false)
+        .alert("PgherdDcsUnreachable")
+        .explains(&[NO_LEADER, COMMITS_WAIT]);
     /// The DCS does not answer.
     DCS_SILENT = Kind::fault("dcs")
         .critical()
         .metric(false)
         .alert("PgherdDcsUnreachable")
         .explains(&[NO_LEADER, COMMITS_WAIT]);
+    /// The DCS answers, but refuses the writes of members, which therefore cannot take over.
+    DCS_REFUSES_WRITES = Kind::fault("dcs")
+        .critical()
+        .explains(&[NO_LEADER, LEADER_DOWN, COMMITS_WAIT, MEMBER_MISSING, REPLICA_DOWN]);
     /// A request to the DCS took more than a tenth of `retry_timeout`. More than half of it is critical.
     DCS_SLOW = Kind::risk("dcs");
 }
@@ -39,6 +49,11 @@ pub(super) fn find(facts: &Facts<'_>, found: &mut Found) {
         let member = facts.leader().or(view.rows().next().map(|row| row.name.as_str())).unwrap_or_default();
         let log = view.log_step(member).remark("a running primary writes them again, or says there what it needs");
         found.raise(DCS_KEYS_LOST, "the DCS has lost the keys of the cluster, whose members run").next(log);
+    }
+    if let Some(error) = view.rows().find_map(|row| row.last_error(FailingStep::DcsWrite)).or(facts.dcs_refusal) {
+        let text = "the DCS refuses writes, which a failover needs";
+        let step = Runbook::DcsDown.step().lead("give the DCS space, or the members their rights there");
+        found.raise(DCS_REFUSES_WRITES, text).because(Some(error)).next(step);
     }
     if let Some((survey, latency)) = facts.survey.zip(facts.latency) {
         speed(survey, latency, check, found);

@@ -2,6 +2,7 @@
 
 use serde_json::Value;
 
+use super::clients::{CLIENTS_FAIL, SOME_CLIENTS_FAIL};
 use super::facts::{Facts, some};
 use super::found::Found;
 use super::kind::{Kind, kinds};
@@ -25,7 +26,7 @@ kinds! {
     LEADER_DISK_FULL = Kind::outage("leader")
         .see(Runbook::DiskFull)
         .holds_up(Topic::Leader)
-        .explains_own(&[LEADER_REFUSES_CONNECTIONS]);
+        .explains_own(&[LEADER_REFUSES_CONNECTIONS, CLIENTS_FAIL, SOME_CLIENTS_FAIL]);
     /// The server of a replica runs, but its disk is full.
     REPLICA_DISK_FULL = Kind::fault("replication")
         .see(Runbook::DiskFull)

@@ -39,6 +39,20 @@ pub struct Latency {
     pub write: Duration,
 }
 
+/// What the console of a PgBouncer has shown.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PoolerTrial {
+    /// A planned change could pause the PgBouncer with this name.
+    Pausable(String),
+    /// A planned change would refuse, or could not pause it.
+    Fails {
+        /// The error, which names the PgBouncer.
+        why: String,
+        /// What helps.
+        advice: String,
+    },
+}
+
 /// Everything that was read of one cluster. Only `view` can be about several Citus groups.
 #[derive(Clone, Copy)]
 pub struct Facts<'a> {
@@ -54,16 +68,22 @@ pub struct Facts<'a> {
     pub servers: Option<&'a ServerReports>,
     /// The reason for the last decision of each agent, by member.
     pub decisions: Option<&'a BTreeMap<String, String>>,
+    /// For each member without a key whose address is known, that reason, or why its agent has not answered.
+    pub absentees: &'a [(MemberName, Result<String, String>)],
     /// The logins that the standbys have tried at the leader's server.
     pub logins: &'a [(MemberName, DatabaseUser, LoginResult)],
     /// The response times of the DCS.
     pub latency: Option<Latency>,
+    /// The error with which the DCS has refused the write of that measurement.
+    pub dcs_refusal: Option<&'a str>,
     /// The servers of the DCS, or why they are not known.
     pub store: Option<Result<&'a StoreHealth, &'a str>>,
     /// The dynamic configuration of the other site.
     pub other_site: Option<&'a Map<String, Value>>,
     /// A view with the coordinator's group, if `view` is that of a worker.
     pub coordinator: Option<&'a MembersView>,
+    /// One trial for each PgBouncer of the setting `poolers`.
+    pub poolers: &'a [PoolerTrial],
 }
 
 impl<'a> Facts<'a> {
@@ -76,11 +96,14 @@ impl<'a> Facts<'a> {
             survey: None,
             servers: None,
             decisions: None,
+            absentees: &[],
             logins: &[],
             latency: None,
+            dcs_refusal: None,
             store: None,
             other_site: None,
             coordinator: None,
+            poolers: &[],
         }
     }
 

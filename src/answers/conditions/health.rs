@@ -130,6 +130,9 @@ impl Health {
         let size = view.parts.iter().map(size).sum::<Option<u64>>().map(bytes);
         let backup = match view.parts.iter().map(|part| part.newest_backup()?.last).min().flatten() {
             Some(last) => format!("last backup {} ago", span(now.saturating_sub(last))),
+            None if view.parts.iter().any(|part| part.newest_backup().is_some_and(|it| it.is_unread)) => {
+                "backups not read yet".to_owned()
+            }
             None => "no backup known".to_owned(),
         };
         let parts = [Some(counted(view.rows().count(), "member")), size, Some(backup)];

@@ -1,6 +1,7 @@
 //! Whether exactly one member leads, with a server that runs as a primary.
 
 use super::citus::GROUP_LOST;
+use super::clients::OF_CLIENTS;
 use super::commits::NO_SYNC_STANDBY;
 use super::facts::Facts;
 use super::failover::NO_SUCCESSOR;
@@ -10,7 +11,8 @@ use super::repairs::{self, repairs};
 use super::replication::{NO_REPLICA, REPLICA_BEHIND, REPLICA_NOT_STREAMING};
 use super::vacancy::{Vacancy, way_back};
 use crate::answers::forecast::server_problem;
-use crate::view::{NO_ANSWER, Part, Row, Runbook, ShownRole, Topic, in_state, stranded_upgrade};
+use crate::view::{NO_ANSWER, Part, Row, Runbook, ShownRole, Step, Topic, in_state, stranded_upgrade};
+use pgherd_cluster::symptoms::WriteObstacle;
 
 const OUTAGE: Kind = Kind::outage("leader").holds_up(Topic::Leader);
 /// What follows wherever no primary runs.
@@ -30,7 +32,10 @@ kinds! {
     /// The server of the leader is stopped for `pg_upgrade`.
     LEADER_UPGRADING = OUTAGE.alert("PgherdNoLeader").explains(WITHOUT_PRIMARY);
     /// The server of the leader does not let even its agent in.
-    LEADER_REFUSES_CONNECTIONS = OUTAGE.see(Runbook::ConnectionsRefused).alert("PgherdRefusesConnections");
+    LEADER_REFUSES_CONNECTIONS = OUTAGE
+        .see(Runbook::ConnectionsRefused)
+        .alert("PgherdRefusesConnections")
+        .explains_own(OF_CLIENTS);
     /// A member answers as a primary without the leader key.
     SEVERAL_PRIMARIES = OUTAGE
         .see(Runbook::TwoPrimaries)
@@ -102,7 +107,9 @@ fn member(facts: &Facts<'_>, part: &Part, row: &Row, found: &mut Found) {
 fn server(facts: &Facts<'_>, part: &Part, row: &Row, found: &mut Found) {
     let (name, error) = (row.name.as_str(), row.report.failure.as_deref());
     // The status is newer than the key, which also stays in the DCS until the lease of a lost agent ends.
-    let problem = facts.status(name).and_then(server_problem).filter(|_| row.report.turns_away.is_none());
+    let hangs = row.report.write_obstacles.iter().flatten().any(|it| *it == WriteObstacle::NoAnswer);
+    let published = || hangs.then(|| "its server does not answer".to_owned());
+    let problem = facts.status(name).map_or_else(published, server_problem).filter(|_| row.report.turns_away.is_none());
     let condition = if !row.serves() {
         found.raise(LEADER_DOWN, in_state(name, &row.state)).detail("it holds the leader key".to_owned())
     } else if let Some(problem) = problem {
@@ -115,6 +122,8 @@ fn server(facts: &Facts<'_>, part: &Part, row: &Row, found: &mut Found) {
     };
     condition.may_pass &= row.state != NO_ANSWER;
     condition.on(name).because(error).steps(repairs(facts, part, row, error)).see(repairs::runbook(row));
+    let port = Step::say(format!("if its agent runs: open the port of its REST API in the firewall of {name}"));
+    condition.steps((row.state == NO_ANSWER && facts.servers.is_some()).then_some(port));
     let upgrade = facts.survey.and_then(|survey| stranded_upgrade(&survey.view));
     condition.steps(upgrade.map(|_| way_back(facts.view.target(part))));
 }

@@ -1,6 +1,7 @@
 //! Whether logical replication runs, and stays exact through a failover. A consumer must get no change that the next
 //! leader lacks, and must find its slot there. A subscription must confirm no change that the next leader lacks.
 
+use super::clients::OF_CLIENTS;
 use super::facts::{Facts, some};
 use super::found::Found;
 use super::kind::{Kind, kinds};
@@ -15,7 +16,7 @@ use pgherd_config::by_role::SettingsRole;
 
 kinds! {
     /// The cut-over of a link has stopped half-way, so both sides may be closed.
-    LINK_CLOSED = Kind::outage("logical").explains(&[SUBSCRIPTION_FAILS, LINK_UNREAD]);
+    LINK_CLOSED = Kind::outage("logical").explains(&[SUBSCRIPTION_FAILS, LINK_UNREAD]).explains_own(OF_CLIENTS);
     /// The other side of a link does not read the cluster's changes, and the cluster keeps all WAL for it.
     LINK_UNREAD = Kind::notice("logical");
     /// A subscription or a link receives no changes, or cannot copy a table.

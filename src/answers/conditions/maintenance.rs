@@ -6,6 +6,7 @@ use super::facts::{Facts, some};
 use super::failover::NO_SUCCESSOR;
 use super::found::Found;
 use super::kind::{Kind, kinds};
+use super::settings::SETTINGS_DIFFER;
 use crate::view::{Part, Row, Step, span};
 
 /// After this time, hardly anybody returns to the data from before an upgrade, in seconds.
@@ -23,7 +24,7 @@ kinds! {
     /// Maintenance mode is on, so there is no automatic failover.
     MAINTENANCE_MODE = Kind::notice("pause").alert("PgherdMaintenanceMode").explains(&[NO_SUCCESSOR]);
     /// Changed settings wait for a restart.
-    RESTART_PENDING = Kind::notice("restart").alert("PgherdPendingRestart");
+    RESTART_PENDING = Kind::notice("restart").alert("PgherdPendingRestart").explains(&[SETTINGS_DIFFER]);
     /// A switchover or a restart is scheduled. Only `check --only scheduled` reports it.
     CHANGE_SCHEDULED = Kind::notice("scheduled").metric(false);
     /// A member has kept the data from before an upgrade for more than a week.

@@ -40,6 +40,8 @@ kinds! {
         .alert("PgherdPostgresDown")
         .explains(&[NO_LEADER, NO_REPLICA, COMMITS_WAIT, NO_SYNC_STANDBY, NO_SUCCESSOR, FEW_SYNC_CANDIDATES])
         .explains_own(&[REPLICA_BEHIND]);
+    /// Processes of a server keep crashing, and each crash ends all its sessions.
+    SERVER_CRASHES = Kind::notice("members").explains_own(&[LEADER_DOWN, REPLICA_DOWN]);
     /// The DCS knows the cluster, but no member has its data, as after the loss of all volumes.
     NO_DATA = Kind::outage("leader").see(Runbook::AllHostsLost).explains(&[REPLICA_DOWN, NO_LEADER]);
     /// The record of a fleet is missing or cannot be used, so no machine can join or recover the cluster.
@@ -64,6 +66,14 @@ pub(super) fn find(facts: &Facts<'_>, found: &mut Found) {
     // A member with an error is the likelier cause of what follows.
     standbys.sort_by_key(|(_, row)| row.report.failure.is_none());
     standbys.into_iter().for_each(|(part, row)| standby(facts, part, row, found));
+    // A server that stays down has a newer error.
+    for (part, row) in facts.members().filter(|(_, row)| row.report.failure.is_none() && row.state != NO_ANSWER) {
+        let Some(error) = row.last_error(FailingStep::Server) else { continue };
+        let text = format!("the server of {} keeps crashing, which ends all its sessions", row.name);
+        let leave = view.target(part).ctl("switchover", &[]).remark("if only this host has the fault");
+        let condition = found.raise(SERVER_CRASHES, text).on(&row.name).because(Some(error));
+        condition.steps(repairs(facts, part, row, Some(error))).steps(row.role.is_leader().then_some(leave));
+    }
     let (count, least) = (view.rows().count() as u64, facts.limits.members);
     found.state("members", counted(count, "member")).value(count as f64).limit(least.map(|least| least as f64));
     if let Some(least) = least.filter(|least| count < *least) {

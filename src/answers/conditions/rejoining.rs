@@ -1,5 +1,6 @@
 //! Whether a member gets the leader's data, by a copy or a rewind, and may log in for them.
 
+use super::commits::NO_SYNC_STANDBY;
 use super::facts::{Facts, some};
 use super::found::Found;
 use super::kind::{Kind, kinds};
@@ -21,6 +22,8 @@ kinds! {
         .see(Runbook::ReplicaBehind)
         .metric(true)
         .explains(&[LOGIN_REFUSED, REPLICA_NOT_STREAMING, COPY_FAILS, REWIND_FAILS]);
+    /// The role with which the agents work in PostgreSQL is no superuser.
+    SUPERUSER_LOST = Kind::fault("passwords").explains(&[REPLICA_NOT_STREAMING, NO_SYNC_STANDBY, SLOT_FAILS]);
     /// The leader refuses new logins of its standbys.
     LOGIN_REFUSED = Kind::risk("passwords").see(Runbook::ReplicaBehind);
     /// The first data of the cluster cannot be created or restored.
@@ -75,8 +78,17 @@ fn failing_steps(facts: &Facts<'_>, found: &mut Found) {
                 FailingStep::Copy => (COPY_FAILS, format!("{name} cannot copy the data")),
                 FailingStep::Rewind => (REWIND_FAILS, format!("pg_rewind failed on {name}")),
                 FailingStep::Slot => (SLOT_FAILS, format!("{name} cannot create the replication slot {object}")),
+                FailingStep::Superuser => {
+                    superuser_lost(facts, part, object, found);
+                    continue;
+                }
                 FailingStep::Other => (STEP_FAILS, format!("a step of the agent of {name} fails")),
-                FailingStep::Archive | FailingStep::Subscription | FailingStep::FleetRecord => continue,
+                FailingStep::Archive
+                | FailingStep::Subscription
+                | FailingStep::FleetRecord
+                | FailingStep::Server
+                | FailingStep::LeaderPort
+                | FailingStep::DcsWrite => continue,
             };
             let condition = found.raise(kind, text).on(name).because(Some(&error.message));
             // Only `explain` and `doctor` let the members try their logins.
@@ -85,6 +97,13 @@ fn failing_steps(facts: &Facts<'_>, found: &mut Found) {
             condition.steps(repairs(facts, part, row, Some(&error.message))).see(repairs::runbook(row));
         }
     }
+}
+
+fn superuser_lost(facts: &Facts<'_>, part: &Part, role: &str, found: &mut Found) {
+    let statement = format!("ALTER ROLE {} SUPERUSER", sql_name(role));
+    let grant = facts.view.target(part).ctl("psql", &["-U", "NAME", "-d", "postgres", "--", "-c", &statement]);
+    let text = format!("the agents cannot see or manage replication: their role {role} is no superuser");
+    found.raise(SUPERUSER_LOST, text).within(part).next(grant.lead("with another superuser's name"));
 }
 
 fn leader(facts: &Facts<'_>, part: &Part, found: &mut Found) {

@@ -1,8 +1,8 @@
-//! The advice for a member whose server does not work. This is the one place that reads the errors of PostgreSQL and
-//! of its tools for advice. An error that it does not know is still quoted, and the advice names the log.
+//! The advice for a server or a client that fails. This is the one place that reads the errors of PostgreSQL and of
+//! its tools for advice. An error that it does not know is still quoted, and the advice names the log.
 
 use super::facts::Facts;
-use crate::view::{NO_ANSWER, Part, Row, Runbook, Step};
+use crate::view::{NO_ANSWER, Part, Row, Runbook, Step, sql_name};
 use pgherd_cluster::faulty_setting::{FaultySetting, is_named};
 use pgherd_config::by_role::{PARAMETERS, with_variants};
 use pgherd_config::merge::text;
@@ -58,6 +58,31 @@ fn of_error(facts: &Facts<'_>, part: &Part, row: &Row, error: &str) -> Option<St
     let (name, target, has) = (row.name.as_str(), facts.view.target(part), |words| error.contains(words));
     Some(if has("No space left on device") {
         Step::say(format!("free space on {name}; it then goes on by itself"))
+    } else if has("could not open shared memory segment") {
+        let restart = target.ctl("restart", &[name, "--scheduled", "now"]);
+        restart.remark("its files in /dev/shm were removed, as systemd does with RemoveIPC=yes")
+    } else if has("could not fork") || has("Resource temporarily unavailable") || has("SSL negotiation: E") {
+        // Only a failed fork lets the server answer the request for TLS with an error.
+        Step::say(format!("on {name}: free memory, or allow more processes (TasksMax, LimitNPROC)"))
+    } else if has("Too many open files") {
+        Step::say(format!("on {name}: allow more open files (LimitNOFILE, fs.file-max)"))
+    } else if has("out of memory") || has("by signal 9") {
+        let kernel = Step::run(&["journalctl", "-k", "--grep", "Killed process"]).on(name);
+        kernel.remark("if memory is short, lower work_mem or the number of sessions; otherwise stop what kills")
+    } else if has("Read-only file system") || has("Input/output error") {
+        Step::say(format!("repair the file system of {name}, and mount it for writing; its kernel's log has the cause"))
+    } else if has("lock file ") && (has(" is empty") || has("bogus data")) {
+        let file = quoted(error)
+            .filter(|file| file.starts_with('/') && file.ends_with(".lock") && file.contains("/.s.PGSQL."));
+        let lead = "if no PostgreSQL runs there";
+        file.map_or_else(
+            || Step::say(format!("remove that file on {name}, {lead}")),
+            |it| Step::run(&["rm", it]).on(name).remark(lead),
+        )
+    } else if error.starts_with("directory \"/") && error.ends_with("does not exist") {
+        Step::say(format!("create that directory on {name}, or mount its volume, for the user of PostgreSQL"))
+    } else if has("cannot be run") {
+        Step::say(format!("install that program on {name}, or correct postgresql.bin_dir there"))
     } else if has("Address already in use") {
         let port = format!(":{}", row.address.as_ref()?.1);
         Step::run(&["ss", "-ltnp", "sport", "=", &port]).on(name).lead("stop the program that has its port")
@@ -79,9 +104,70 @@ fn of_error(facts: &Facts<'_>, part: &Part, row: &Row, error: &str) -> Option<St
         more_of(facts, part, "max_wal_senders")
     } else {
         // The message about shared memory names none of the settings that add up to it.
-        let of_memory = has("shared memory").then(|| target.undo().remark("if the last change needs that memory"));
+        let is_of_memory = has("could not map anonymous shared memory") || has("could not create shared memory");
+        let of_memory = is_of_memory.then(|| target.undo().remark("if the last change needs that memory"));
         of_setting(facts, part, row, error).or(of_memory)?
     })
+}
+
+/// The first name in double quotes.
+fn quoted(error: &str) -> Option<&str> {
+    error.split('"').nth(1)
+}
+
+/// What ends an error that the clients of this primary get. `role`: the error is a refusal of its login. A client
+/// chooses some names in these messages, so the beginning of a message decides.
+pub(super) fn of_client_error(facts: &Facts<'_>, part: &Part, row: &Row, error: &str, role: Option<&str>) -> Vec<Step> {
+    let (name, target) = (row.name.as_str(), facts.view.target(part));
+    let begins = |starts: &[&str]| starts.iter().any(|start| error.starts_with(start));
+    let object = sql_name(role.or(quoted(error)).unwrap_or_default());
+    let alter = |kind: &str, change: &str| {
+        target.sql_on(name, &[&format!("ALTER {kind} {object} {change}")]).lead("unless that is intended")
+    };
+    let settings =
+        || target.sql_on(name, &[r"\drds"]).remark("shows the settings of roles and databases; RESET it there");
+    let step = if begins(&["no pg_hba.conf", "pg_hba.conf"]) {
+        access_rules(facts, part)
+    } else if begins(&["too many connections for role"]) {
+        alter("ROLE", "CONNECTION LIMIT -1")
+    } else if begins(&["too many connections for database"]) {
+        // The limit 0 keeps writes away from the side of a link whose rows would be lost.
+        alter("DATABASE", "CONNECTION LIMIT -1").lead("only if no link has closed it (`link list`)")
+    } else if begins(&["role "]) {
+        alter("ROLE", "LOGIN")
+    } else if begins(&[WRONG_PASSWORD]) {
+        let renew = alter("ROLE", "VALID UNTIL $$infinity$$").lead("if the role has expired");
+        return vec![
+            renew,
+            Step::say("give the application the role's password, in the form that pg_hba.conf demands"),
+        ];
+    } else if role.is_some() {
+        return Vec::new();
+    } else if begins(&["database \""]) {
+        alter("DATABASE", "ALLOW_CONNECTIONS true")
+    } else if begins(&["cannot execute ", "canceling statement due to "]) {
+        settings()
+    } else if begins(&["could not access file", "could not load library"]) {
+        return vec![Step::say(format!("install that library on {name}")), settings().lead("if a setting loads it")];
+    } else if begins(&["permission denied "]) {
+        Step::say("GRANT that privilege to the application's role, unless it was withdrawn on purpose")
+    } else if begins(&["nextval: ", "integer out of range"]) {
+        Step::say("widen the column to bigint, and its sequence by ALTER SEQUENCE … AS bigint NO MAXVALUE")
+    } else if begins(&["cannot update table", "cannot delete from table"]) {
+        Step::say(format!("give {object} a primary key or REPLICA IDENTITY FULL, or take it out of the publication"))
+    } else if begins(&["index ", "table tid "]) {
+        Step::say("REINDEX that index")
+    } else if begins(&["could not accept SSL"]) {
+        Step::say(format!("give {name} a valid certificate, or the clients the certificate of its authority"))
+    } else if begins(&["out of shared memory"]) {
+        Step::say("end the transaction with the most rows in pg_locks, or raise max_locks_per_transaction")
+    } else if begins(&["could not ", "out of memory", "invalid page", "unexpected data"]) {
+        let leave = target.ctl("switchover", &[]).remark(format!("if only {name} has this fault"));
+        return of_error(facts, part, row, error).into_iter().chain([leave]).collect();
+    } else {
+        return Vec::new();
+    };
+    vec![step]
 }
 
 /// The command is in the runbook, because it contains the password.

@@ -33,7 +33,7 @@ kinds! {
     REPLICA_BEHIND = Kind::fault("lag").holds_up(Topic::Lag).metric(false).alert("PgherdReplicationLag");
     /// The replay on a replica waits for a query, or does not keep up with the WAL that the replica has.
     REPLAY_HELD = Kind::notice("lag").explains_own(&[REPLICA_BEHIND]);
-    /// Somebody has paused the replay on a replica.
+    /// `pg_wal_replay_pause` has paused the replay on a replica.
     REPLAY_PAUSED = Kind::notice("lag").metric(false).explains_own(&[REPLICA_BEHIND]);
 }
 

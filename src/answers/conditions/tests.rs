@@ -100,6 +100,12 @@ fn every_advised_command_is_accepted() {
         for condition in healths.iter().flat_map(Health::all) {
             assert!(!condition.advice.is_empty(), "{condition:?}");
             commands.extend(condition.advice.iter().flat_map(|step| step.commands().to_vec()));
+            // The advice for etcd is a text that ends with its command.
+            let texts = condition.advice.iter().filter(|step| step.commands().is_empty()).map(ToString::to_string);
+            for text in texts.map(|text| text.replace("my db", "demo")) {
+                commands
+                    .extend(text.find(": pgherdctl ").map(|at| text[at + 2..].split(' ').map(str::to_owned).collect()));
+            }
         }
     }
     commands.retain(|words| words[0] == "pgherdctl");

@@ -1,5 +1,6 @@
 //! What keeps an ordinary application from writing on a primary that runs. The agent of the primary tries that.
 
+use super::clients::OF_CLIENTS;
 use super::facts::Facts;
 use super::found::{Condition, Found};
 use super::kind::{Kind, kinds};
@@ -10,13 +11,13 @@ use pgherd_cluster::symptoms::{ConnectionLimit, LockHolder, ReadOnlyOrigin, Writ
 use pgherd_cluster::tags::as_boolish;
 use pgherd_config::by_role::SettingsRole;
 
-const OUTAGE: Kind = Kind::outage("leader").see(Runbook::CommitsHang);
+const OUTAGE: Kind = Kind::outage("leader").see(Runbook::CommitsHang).explains_own(OF_CLIENTS);
 
 kinds! {
     /// `default_transaction_read_only` is on for all sessions of the primary.
     READ_ONLY = OUTAGE.see(Runbook::Settings).explains(&[SETTINGS_DIFFER]);
     /// `default_transaction_read_only` is on for one database.
-    DATABASE_READ_ONLY = Kind::notice("settings");
+    DATABASE_READ_ONLY = Kind::notice("settings").explains_own(OF_CLIENTS);
     /// Statements have waited for 10 s for the lock of a table, or for 30 s for the rows of an idle transaction.
     STATEMENTS_LOCKED = OUTAGE.explains(&[CONNECTIONS_USED_UP]);
     /// The primary or one of its databases has no connection left for ordinary roles.
@@ -37,7 +38,7 @@ pub(super) fn find(facts: &Facts<'_>, found: &mut Found) {
             continue;
         };
         for obstacle in obstacles {
-            raise(facts, part, &row.name, obstacle, found).on(&row.name);
+            raise(facts, part, &row.name, obstacle, found).map(|condition| condition.on(&row.name));
         }
     }
 }
@@ -48,9 +49,11 @@ fn raise<'a>(
     name: &str,
     obstacle: &WriteObstacle,
     found: &'a mut Found,
-) -> &'a mut Condition {
+) -> Option<&'a mut Condition> {
     let target = facts.view.target(part);
-    match obstacle {
+    Some(match obstacle {
+        // The files `clients` and `leader` raise these.
+        WriteObstacle::ClientsFail { .. } | WriteObstacle::NoAnswer => return None,
         WriteObstacle::ReadOnly { origin } => read_only(facts, part, name, origin, found),
         WriteObstacle::NoConnections { of, limit, role } => {
             let place = match of {
@@ -86,14 +89,22 @@ fn raise<'a>(
         WriteObstacle::Wraparound { database } => {
             let text = format!("{name} refuses writes, to prevent a wraparound of transaction IDs in {database}");
             let vacuum = target.sql_in(database, &["VACUUM"]);
-            found.raise(WRAPAROUND_STOP, text).next(vacuum.lead("end old transactions and drop unused slots; then"))
+            let holders =
+                target.sql_on(name, &[OLD_TRANSACTIONS]).lead("if that is not enough, first end the oldest of");
+            found.raise(WRAPAROUND_STOP, text).next(vacuum).next(holders)
         }
         WriteObstacle::Other => {
             let text = format!("applications cannot write on {name}, for a reason that this version does not know");
             found.raise(WRITES_FAIL, text).next(target.ctl("explain", &[]).on(name))
         }
-    }
+    })
 }
+
+/// Lists what keeps vacuum from freezing rows.
+const OLD_TRANSACTIONS: &str = "SELECT age(transaction), $$prepared$$, gid FROM pg_prepared_xacts \
+    UNION SELECT greatest(age(backend_xid), age(backend_xmin)), $$session$$, pid::text FROM pg_stat_activity \
+    UNION SELECT greatest(age(xmin), age(catalog_xmin)), $$slot$$, slot_name FROM pg_replication_slots \
+    ORDER BY 1 DESC NULLS LAST LIMIT 5";
 
 const END_SESSIONS: &str = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE";
 

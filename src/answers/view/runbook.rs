@@ -30,8 +30,9 @@ pub enum Runbook {
 }
 
 /// The topics of `check` and `doctor`, separated by spaces. A finding that knows its cause may name another runbook.
-const TOPICS: [(Runbook, &str); 14] = [
+const TOPICS: [(Runbook, &str); 15] = [
     (Runbook::NoLeader, "leader"),
+    (Runbook::ConnectionsRefused, "clients"),
     (Runbook::CommitsHang, "sync"),
     (Runbook::DiskFull, "disk wal"),
     (Runbook::MemberDown, "members rest servers fleet"),

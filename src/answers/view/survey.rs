@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use pgherd_api::NodeStatus;
 use pgherd_api::server_health::ServerHealth;
 use pgherd_cluster::etcd_state::EtcdState;
+use pgherd_cluster::symptoms::FailingStep;
 use pgherd_cluster::{ClusterView, Lsn, Member, MemberName, MemberReport, PeerAnswer};
 use pgherd_config::{Dynamic, TimingLimits};
 
@@ -67,8 +68,9 @@ impl Survey {
                 let Some(status) = self.status(&row.name) else { continue };
                 let senders = Sender::all_of(&status.data);
                 row.is_second_primary = row.claims_primary && senders.is_some();
+                let MemberReport { commit_wait, write_obstacles, last_errors, .. } = MemberReport::of(&status.data);
+                row.report.last_errors.extend(last_errors.into_iter().filter(|it| it.step == FailingStep::DcsWrite));
                 if row.role.is_leader() {
-                    let MemberReport { commit_wait, write_obstacles, .. } = MemberReport::of(&status.data);
                     row.report.commit_wait = commit_wait.or(row.report.commit_wait.take());
                     row.report.write_obstacles = write_obstacles.or(row.report.write_obstacles.take());
                     part.senders = senders;

@@ -73,7 +73,7 @@ fn alert_rules_and_dashboard_use_existing_metrics() {
     let snapshot = StatusSnapshot { facts: &facts, live: Some(&live), view: Some(&view), dynamic: &facts.dynamic };
     let page = render(&snapshot) + &forecast(&facts, &leader_forecast()) + &backups(&facts, &BackupState::default());
     let raised = RaisedCondition { code: "NO_LEADER", severity: "critical", group: None, member: None };
-    let page = page + &conditions(&facts, &[raised]);
+    let page = page + &conditions(&facts, &[raised]) + &balancers(&facts, 0);
     let known = names(&page);
     for (file, text) in [
         ("alerts.yml", include_str!("../../../deploy/monitoring/alerts.yml")),

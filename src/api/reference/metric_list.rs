@@ -60,7 +60,7 @@ fn examples() -> [(&'static str, &'static str, String); 8] {
     let forecast = FailoverForecast { candidates: 1, seconds: vec![("server", 1.0)] };
     let raised = RaisedCondition { code: "NO_LEADER", severity: "critical", group: None, member: None };
     [
-        ("Every member", "These metrics are always present.", render(&plain, None)),
+        ("Every member", "These metrics are always present.", render(&plain, None) + &metrics::balancers(&plain, 1)),
         ("Conditions", "Present while the member reaches the DCS.", metrics::conditions(&plain, &[raised])),
         ("Replication", "Present while PostgreSQL answers.", render(&plain, Some(&live))),
         ("Certificates", "Present if the configuration names certificates.", render(&certified, None)),

@@ -25,7 +25,7 @@ use crate::database::libpq::{self, LoginArgs};
 use crate::database::sql::{QueryConnection, SqlError, SqlOutput};
 use crate::link::record::Reopening;
 use crate::{Context, CtlError, Exit};
-use pgherd_answers::documents::{HealthFinding, Severity};
+use pgherd_answers::conditions::PoolerTrial;
 use pgherd_answers::render::psycopg::Value;
 
 pub(crate) mod resumer;
@@ -296,32 +296,32 @@ pub(crate) async fn during_pause<T>(
     restarted
 }
 
-/// The finding of `doctor` about a PgBouncer of the setting `poolers`: whether it could be paused.
-pub(crate) async fn finding(environment: &PgEnvironment, view: &ClusterView, address: &str) -> HealthFinding {
-    let warning = |text: String, next: &str| HealthFinding::new("poolers", Severity::Warning, text).next(next);
+/// Tries for `doctor` whether a PgBouncer of the setting `poolers` could be paused.
+pub(crate) async fn trial(environment: &PgEnvironment, view: &ClusterView, address: &str) -> PoolerTrial {
+    let fails = |why: String, advice: &str| PoolerTrial::Fails { why, advice: advice.to_owned() };
     let mut pooler = match Pooler::parse(address) {
         Ok(pooler) => pooler,
-        Err(InvalidPooler { why, next }) => return warning(format!("the address of a PgBouncer: {why}"), next),
+        Err(InvalidPooler { why, next }) => return fails(format!("the address of a PgBouncer: {why}"), next),
     };
     let found = match read_databases(&pooler, environment).await {
         Ok(found) => found,
         Err(why) => {
             let next = "start it, or check PGUSER and PGPASSWORD; until then, planned changes need --no-pooler";
-            return warning(format!("the console of {pooler} cannot be used from here: {why}"), next);
+            return fails(format!("the console of {pooler} cannot be used from here: {why}"), next);
         }
     };
     let config = read_config(&pooler, environment).await;
     if let Err(error) = check_config(&mut pooler, &config, HOLD_LIMIT).and_then(|()| check(&pooler, &found, view)) {
-        return warning(error.to_string(), error.hint.as_deref().unwrap_or_default());
+        return fails(error.to_string(), error.hint.as_deref().unwrap_or_default());
     }
     let usual = setting(&config, "pool_mode");
     match found.iter().find(|database| database.pool_mode.as_ref().or(usual.as_ref()).is_some_and(|it| it == "session"))
     {
-        Some(database) => warning(
+        Some(database) => fails(
             format!("{pooler}: database {} can be paused only while it has no clients", database.name),
             "use pool_mode = transaction instead of session",
         ),
-        None => HealthFinding::new("poolers", Severity::Ok, format!("{pooler} can be paused for planned changes")),
+        None => PoolerTrial::Pausable(pooler.to_string()),
     }
 }
 

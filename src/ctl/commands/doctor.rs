@@ -18,6 +18,7 @@ use pgherd_answers::render::answers;
 use pgherd_answers::view::{Groups, MembersView, Survey};
 use pgherd_config::DcsConfig;
 use pgherd_config::pooler::configured_poolers;
+use pgherd_io::failure::chain;
 
 /// Number of reads and of writes that measure the latency of the DCS.
 const SAMPLES: usize = 10;
@@ -61,7 +62,11 @@ async fn from_dcs(
 ) -> Result<Vec<HealthFinding>, CtlError> {
     let survey = Survey { etcd: view.etcd.clone(), ..survey(context, &view.cluster, groups).await? };
     survey.complete(&mut view);
-    let (reads, writes) = measure(context, &view.cluster, groups, SAMPLES).await?;
+    let measured = match measure(context, &view.cluster, groups, SAMPLES).await {
+        Ok((reads, writes)) => Ok(latency(&reads, &writes)),
+        Err(refusal) if refusal.exit() == Exit::Failed => Err(chain(&refusal)),
+        Err(error) => return Err(error),
+    };
     // The servers of Kubernetes are behind one address, and the kubelet renews the tokens.
     let store = match matches!(context.settings.dcs, DcsConfig::Kubernetes(_)) {
         true => None,
@@ -75,16 +80,17 @@ async fn from_dcs(
         Some(record) => FarCluster::of(context, record).await.ok(),
         None => None,
     };
+    let poolers = survey.view.config_document().map(configured_poolers).unwrap_or_default();
+    let poolers = join_all(poolers.iter().map(|it| pooler::trial(context.environment, &survey.view, it))).await;
     let facts = Facts {
-        latency: Some(latency(&reads, &writes)),
+        poolers: &poolers,
+        latency: measured.as_ref().ok().copied(),
+        dcs_refusal: measured.as_ref().err().map(String::as_str),
         store: store.as_ref().map(|store| store.as_ref().map_err(String::as_str)),
         other_site: far.as_ref().and_then(|far| far.view.config_document()),
         ..inquiry.facts(&view, &survey, now)
     };
-    let mut found = Health::of(&facts).all_findings();
-    let poolers = survey.view.config_document().map(configured_poolers).unwrap_or_default();
-    found.extend(join_all(poolers.iter().map(|it| pooler::finding(context.environment, &survey.view, it))).await);
-    Ok(found)
+    Ok(Health::of(&facts).all_findings())
 }
 
 /// `reads` and `writes` are sorted.

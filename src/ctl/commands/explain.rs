@@ -22,6 +22,7 @@ use pgherd_answers::view::{Runbook, Survey, members};
 use pgherd_cluster::MemberReport;
 use pgherd_cluster::etcd_state::EtcdState;
 use pgherd_cluster::symptoms::FailingStep;
+use pgherd_io::failure::chain;
 
 /// Arguments of `explain`.
 #[derive(Clone, Debug, clap::Args)]
@@ -76,6 +77,7 @@ pub(super) async fn run(context: &Context<'_>, args: &ExplainArgs) -> Result<Exi
                 let hint = error.hint.clone().unwrap_or_default();
                 return Err(error.next(format!("{hint}; `list CLUSTER --member-url URL` asks a member instead")));
             }
+            context.ui.warn(&chain(&error))?;
             context.ui.warn("the DCS does not answer; this is what the members have recorded until now")?;
             context.ui.hint(&Runbook::DcsDown.command())?;
             // A script still learns that the DCS is not reachable.

@@ -236,7 +236,8 @@ pub(super) async fn run(context: &Context<'_>, command: &GenerateCommand) -> Res
         GenerateCommand::Kubernetes(args) => ("kubernetes", None, kubernetes::configuration(&args.image)),
         GenerateCommand::Prometheus(args) => {
             let cluster = Cluster::load(context, args.cluster.given()).await?;
-            let text = prometheus::configuration(&cluster.name, &cluster.members, ctl);
+            let text =
+                prometheus::configuration_of_group(&cluster.name, context.default_group(), &cluster.members, ctl);
             ("prometheus", Some(cluster.name), text)
         }
         GenerateCommand::Alerts(_) => ("prometheus", None, prometheus::ALERTS.trim_end().to_owned()),

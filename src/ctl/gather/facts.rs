@@ -9,6 +9,7 @@ use super::{database_logins, server_health};
 use crate::{Context, CtlError};
 use pgherd_answers::conditions::Facts;
 use pgherd_answers::view::{Groups, MembersView, ServerReports, Survey, members};
+use pgherd_api::Client;
 use pgherd_api::login::{DatabaseUser, LoginResult};
 use pgherd_cluster::citus::COORDINATOR;
 use pgherd_cluster::{Member, MemberName};
@@ -16,10 +17,14 @@ use pgherd_cluster::{Member, MemberName};
 /// Time limit for the last decision of an agent.
 const DECISION_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Time limit for the answer of a missing member, whose host is usually off.
+const ABSENTEE_TIMEOUT: Duration = Duration::from_millis(500);
+
 /// What `explain` and `doctor` ask the members that have just answered.
 pub(crate) struct Inquiry {
     servers: ServerReports,
     decisions: BTreeMap<String, String>,
+    absentees: Vec<(MemberName, Result<String, String>)>,
     logins: Vec<(MemberName, DatabaseUser, LoginResult)>,
     /// The keys of the coordinator, if the command is about a worker.
     coordinator: Option<MembersView>,
@@ -31,13 +36,15 @@ impl Inquiry {
         let logins = async {
             if with_logins { database_logins::at_leader(context, &survey.view).await } else { Ok(Vec::new()) }
         };
-        let (servers, decisions, logins, coordinator) = tokio::join!(
+        let client = context.api(DECISION_TIMEOUT)?;
+        let (servers, decisions, absentees, logins, coordinator) = tokio::join!(
             Box::pin(server_health::ask_answering(context, survey)),
-            Box::pin(decisions(context, survey)),
+            Box::pin(decisions(&client, survey)),
+            Box::pin(absentees(context, survey)),
             Box::pin(logins),
             Box::pin(coordinator(context, &survey.cluster)),
         );
-        Ok(Self { servers: servers?, decisions: decisions?, logins: logins?, coordinator })
+        Ok(Self { servers: servers?, decisions, absentees: absentees?, logins: logins?, coordinator })
     }
 
     /// `now` is in seconds since the epoch.
@@ -46,6 +53,7 @@ impl Inquiry {
             survey: Some(survey),
             servers: Some(&self.servers),
             decisions: Some(&self.decisions),
+            absentees: &self.absentees,
             logins: &self.logins,
             coordinator: self.coordinator.as_ref(),
             ..Facts::of(view, now)
@@ -61,12 +69,25 @@ async fn coordinator(context: &Context<'_>, cluster: &str) -> Option<MembersView
 }
 
 /// The reasons for the latest decisions, by member. Only agents of pgherd have them.
-async fn decisions(context: &Context<'_>, survey: &Survey) -> Result<BTreeMap<String, String>, CtlError> {
-    let client = context.api(DECISION_TIMEOUT)?;
-    let ask = async |member: &Member| {
-        let answer = client.get(member.api_url()?, Some("/decision")).await.ok()?;
-        Some((member.name.to_string(), answer.json()?.get("reason")?.as_str()?.to_owned()))
-    };
+async fn decisions(client: &Client, survey: &Survey) -> BTreeMap<String, String> {
+    let ask = async |it: &Member| Some((it.name.to_string(), decision(client, it.api_url()?).await.ok()?));
     let asked = survey.view.members.iter().filter(|it| it.runs_pgherd() && survey.status(&it.name).is_some());
-    Ok(join_all(asked.map(ask)).await.into_iter().flatten().collect())
+    join_all(asked.map(ask)).await.into_iter().flatten().collect()
+}
+
+/// Asks the members that only the key `failsafe` still names. Another member may have taken such an address.
+async fn absentees(
+    context: &Context<'_>,
+    survey: &Survey,
+) -> Result<Vec<(MemberName, Result<String, String>)>, CtlError> {
+    let (client, members) = (&context.api(ABSENTEE_TIMEOUT)?, &survey.view.members);
+    let named = survey.view.failsafe.iter().flatten();
+    let absent = named.filter(|(name, url)| members.iter().all(|it| it.name != **name && it.api_url() != Some(url)));
+    Ok(join_all(absent.map(async |(name, url)| (name.clone(), decision(client, url).await))).await)
+}
+
+async fn decision(client: &Client, api_url: &str) -> Result<String, String> {
+    let answer = client.get(api_url, Some("/decision")).await.map_err(|error| error.to_string())?;
+    let reason = answer.json().and_then(|decision| Some(decision.get("reason")?.as_str()?.to_owned()));
+    reason.ok_or_else(|| "it names no decision".to_owned())
 }

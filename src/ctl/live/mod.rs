@@ -170,7 +170,7 @@ pub(super) struct LiveMember {
 pub(super) struct Outlook {
     /// Who takes over, and for how long the cluster accepts no writes.
     pub sentences: Vec<String>,
-    /// Whether a member can take over.
+    /// `false`: it is known that no member can take over.
     pub is_safe: bool,
 }
 
@@ -371,7 +371,15 @@ impl LiveCluster {
             conditions: health.present().map(|condition| health.entry(condition)).collect(),
             problems: problems.map(Condition::sentence).collect(),
             next: health.most_urgent().and_then(|it| health.steps(it).first().map(ToString::to_string)),
-            outlook: outlook(&forecast(&survey)),
+            outlook: match self
+                .keys
+                .members
+                .iter()
+                .any(|it| it.api_url().is_some() && !self.statuses.contains_key(&it.name))
+            {
+                true => Outlook { sentences: vec!["The members are being asked.".to_owned()], is_safe: true },
+                false => outlook(&forecast(&survey)),
+            },
             events: self.events.iter().rev().map(LiveEvent::of).collect(),
             last_change: self.last_change(),
         }

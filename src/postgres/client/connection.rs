@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout};
 use tokio_postgres::config::{ChannelBinding, SslMode, SslNegotiation};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, SimpleQueryMessage};
-use tokio_util::task::AbortOnDropHandle;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use pgherd_io::spawn;
 
@@ -38,7 +38,8 @@ pub const OPTIONS: &str = "options";
 /// An SQL connection and the task that drives it. Both end together.
 pub struct PgSession {
     client: Client,
-    _task: AbortOnDropHandle<()>,
+    /// Ends the task. It is dropped after `client`, so that an idle connection says goodbye to the server.
+    _task: DropGuard,
     /// The runtime that drives the connection.
     home: Id,
     /// When the connection has ended.
@@ -256,13 +257,17 @@ async fn try_transport(
     let lifting = limits::lifting_at_login(connection.parameter("server_version").unwrap_or_default());
     let ended = Arc::new(OnceLock::new());
     let noted = Arc::clone(&ended);
-    let task = spawn::task(async move {
-        if let Err(error) = connection.await {
-            tracing::debug!("connection lost: {error}");
+    let dropped = CancellationToken::new();
+    let task = dropped.clone().drop_guard();
+    spawn::task(async move {
+        tokio::select! {
+            biased;
+            result = connection => result.unwrap_or_else(|error| tracing::debug!("connection lost: {error}")),
+            () = dropped.cancelled() => {}
         }
         noted.get_or_init(Instant::now);
     });
-    let session = PgSession { client, _task: AbortOnDropHandle::new(task), home: Handle::current().id(), ended };
+    let session = PgSession { client, _task: task, home: Handle::current().id(), ended };
     if !lifting.is_empty() {
         session.batch_execute(&lifting).await.map_err(|error| (ConnectionFailure::classify(&error), false))?;
     }

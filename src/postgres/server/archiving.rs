@@ -20,7 +20,7 @@ use pgherd_cluster::symptoms::FailingStep;
 use pgherd_cluster::{Archiving, Timeline, as_ms};
 use pgherd_io::clock::{Clock, SystemClock};
 
-use super::{QUERY_LIMIT, ServerInner, blocking, last_words};
+use super::{QUERY_LIMIT, ServerInner, blocking, last_words, log_tail};
 
 /// Time between two measurements.
 const PERIOD: Duration = Duration::from_secs(10);
@@ -63,7 +63,7 @@ async fn note_error(inner: &ServerInner, measured: Option<Archiving>) {
     let Some(archiving) = measured.filter(|it| it.failures_in_row > 0 || it.is_behind) else {
         return inner.set_step_error(FailingStep::Archive, None);
     };
-    let logged = last_words::of_archiver(&last_words::read(&inner.installation).await);
+    let logged = last_words::of_archiver(&log_tail::read(inner).await);
     let is_known = inner.errors.lock().has(FailingStep::Archive);
     let message = match logged {
         Some(failure) if failure.is_fatal || archiving.failures_in_row > 0 => Some(failure.words),

@@ -98,8 +98,8 @@ pub(super) struct ServerFacts {
     pub(super) is_wal_disk_low: bool,
     /// A start has failed, and the server has not answered since.
     pub(super) is_start_failing: bool,
-    /// The first output of the server, if its start has followed a failed one.
-    pub(super) start_output: Option<Arc<RelayedOutput>>,
+    /// The copy of the server's output, if that passes a relay.
+    pub(super) output: Option<Arc<RelayedOutput>>,
     /// A probe has found the server running as a primary.
     pub(super) is_primary: bool,
     pub(super) write_obstacles: Option<Vec<WriteObstacle>>,

@@ -1,6 +1,6 @@
 //! Why the server has ended or did not start, in its own words. They are in its log, or nowhere: before PostgreSQL
 //! opens its log files, it writes to the log of the agent's service. Then the same check is repeated. What that
-//! does not find is in the output of the next start, of which the agent keeps a copy.
+//! does not find is in the copy that a relay makes of the server's output.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -71,13 +71,14 @@ pub(super) fn noted(inner: &ServerInner, error: PgError) -> PgError {
 pub(super) fn find(inner: &Arc<ServerInner>, own_error: Option<String>) {
     let is_start = inner.installation.state().0 == PostgresState::StartFailed;
     inner.known.lock().is_start_failing = is_start;
-    let output = inner.known.lock().start_output.take().filter(|_| is_start);
+    let output = inner.known.lock().output.take();
     let inner = Arc::clone(inner);
     spawn::task(async move {
         sleep(DELAY).await;
         let mut found = timeout(LIMIT, reason(&inner)).await.ok().flatten();
         if let Some(output) = output.filter(|_| found.is_none()) {
-            found = cause_in_output(&output.text().await);
+            let text = output.text().await;
+            found = if is_start { cause_in_output(&text) } else { cause_of_end(&text) };
         }
         if let Some(reason) = found.or_else(|| own_error.as_deref().map(essence)) {
             tracing::warn!("PostgreSQL ended or did not start: {reason}");
@@ -148,6 +149,16 @@ fn cause_in_output(output: &str) -> Option<String> {
     Some(essence(&cause)).filter(|cause| !cause.is_empty())
 }
 
+/// The cause in the output of a server that has run. Only its last messages count, and only if it has ended by itself.
+fn cause_of_end(output: &str) -> Option<String> {
+    const LAST: usize = 30;
+    let messages = last_words::messages(output);
+    messages.last().filter(|last| last.ends_with("database system is shut down"))?;
+    let last =
+        messages.rsplit(|it| it.contains("database system is ready") || it.ends_with("shutdown request")).next()?;
+    cause(last[last.len().saturating_sub(LAST)..].iter().map(String::as_str)).map(essence)
+}
+
 /// The [`cause`], and the message that explains it if it only sums up.
 fn full_cause<'a>(messages: impl DoubleEndedIterator<Item = &'a str> + Clone) -> Option<String> {
     let cause = cause(messages.clone())?;
@@ -190,5 +201,24 @@ mod tests {
         let messages = ["FATAL: could not locate a valid checkpoint record", "FATAL: password authentication failed"];
         assert_eq!(cause(messages.into_iter()), Some("could not locate a valid checkpoint record"));
         assert_eq!(cause(["FATAL: terminating connection", "ERROR: could not open x"].into_iter()), None);
+    }
+
+    #[test]
+    fn an_earlier_error_is_not_the_cause_of_an_end() {
+        let (error, end) = (
+            "FATAL:  directory x does not exist
+",
+            "LOG:  database system is shut down
+",
+        );
+        assert_eq!(cause_of_end(&format!("{error}{end}")).unwrap(), "directory x does not exist");
+        assert_eq!(
+            cause_of_end(&format!(
+                "{error}LOG:  received fast shutdown request
+{end}"
+            )),
+            None
+        );
+        assert_eq!(cause_of_end(error), None);
     }
 }

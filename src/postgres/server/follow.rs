@@ -16,7 +16,7 @@ use pgherd_cluster::{FollowChange, Timeline, Upstream};
 use pgherd_io::spawn;
 
 use super::files::SignalFile;
-use super::{QUERY_LIMIT, ServerInner, blocking, last_words, role, settings, skipped_wal};
+use super::{QUERY_LIMIT, ServerInner, blocking, last_words, log_tail, role, settings, skipped_wal};
 
 /// It is `latest`, unless the start has fixed it because of a foreign timeline in the archive.
 const TARGET_TIMELINE: &str = "recovery_target_timeline";
@@ -226,7 +226,7 @@ pub(super) async fn repair_stream(inner: &ServerInner, upstream: &Upstream) -> S
         if matches!(copied, Ok(Some(_))) {
             return copied;
         }
-        let log = last_words::read(&inner.installation).await;
+        let log = log_tail::read(inner).await;
         last_words::of_receiver(&log).map_or(copied, |why| Ok(Some(short(why))))
     };
     let cause = match tokio::time::timeout(REPAIR_LIMIT, asked).await {

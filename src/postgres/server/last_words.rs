@@ -1,13 +1,7 @@
 //! Finds in the end of the server's plain log why a step keeps failing. The results are published without a login, so
 //! details, statements, and errors that may quote a row are never returned. Only English messages are recognised.
 
-use std::fs::{self, File};
-use std::path::PathBuf;
-
-use crate::installation::Installation;
-use crate::processes::relay::last_lines;
 use crate::server_log::without_value;
-use pgherd_io::spawn;
 
 /// PostgreSQL writes one of these words, a colon and two spaces before each part of a message.
 const LEVELS: [&str; 14] = [
@@ -53,10 +47,10 @@ const WITHOUT_ROWS: [&str; 18] = [
 ];
 
 /// A line of PostgreSQL itself.
-struct LogLine<'a> {
+pub(super) struct LogLine<'a> {
     prefix: &'a str,
-    level: &'static str,
-    message: &'a str,
+    pub(super) level: &'static str,
+    pub(super) message: &'a str,
 }
 
 impl<'a> LogLine<'a> {
@@ -74,23 +68,14 @@ impl<'a> LogLine<'a> {
     }
 }
 
-/// Reads the end of the running server's log: the collector's file, or a file that its error output goes to. The result
-/// is empty if there is no such file. It takes as long as the disk needs.
-pub(super) async fn read(installation: &Installation) -> String {
-    let (data_dir, postmaster) = (installation.data_dir(), installation.postmaster.living());
-    let read = move || {
-        let own = PathBuf::from(format!("/proc/{}/fd/2", postmaster?.pid));
-        let current = fs::read_to_string(data_dir.join("current_logfiles")).unwrap_or_default();
-        let path = current.lines().find_map(|line| line.strip_prefix("stderr ")).map_or(own, |it| data_dir.join(it));
-        // A reader of a pipe would take lines away from the log.
-        last_lines(&File::open(Some(path).filter(|path| path.is_file())?).ok()?).ok()
-    };
-    spawn::blocking(read).await.ok().flatten().unwrap_or_default()
+/// The lines of PostgreSQL itself. The agent may quote such lines in the same file.
+pub(super) fn lines(log: &str) -> impl DoubleEndedIterator<Item = LogLine<'_>> {
+    log.lines().filter_map(LogLine::parse).filter(|line| !OF_AGENT.iter().any(|mark| line.prefix.contains(mark)))
 }
 
 /// The messages of PostgreSQL in the form `LEVEL: text`, without the values of parameters.
 pub(super) fn messages(log: &str) -> Vec<String> {
-    log.lines().filter_map(LogLine::parse).map(|it| format!("{}: {}", it.level, without_value(it.message))).collect()
+    lines(log).map(|it| format!("{}: {}", it.level, without_value(it.message))).collect()
 }
 
 /// A failure of `archive_command`.
@@ -119,7 +104,7 @@ pub(super) fn of_archiver(log: &str) -> Option<ArchiveFailure> {
 /// The last error of a process of this subscription. Each process names its subscription when it starts.
 pub(super) fn of_subscription<'a>(log: &'a str, name: &str) -> Option<&'a str> {
     let (mark, mut workers, mut last) = (format!(" worker for subscription \"{name}\""), Vec::new(), None);
-    for line in log.lines().filter_map(LogLine::parse) {
+    for line in lines(log) {
         let Some(pid) = line.pid() else { continue };
         if line.level == "LOG" && line.message.starts_with("logical replication ") && line.message.contains(&mark) {
             workers.push(pid);
@@ -135,8 +120,7 @@ pub(super) fn of_subscription<'a>(log: &'a str, name: &str) -> Option<&'a str> {
 pub(super) fn of_receiver(log: &str) -> Option<&str> {
     const ERRORS: [&str; 4] =
         ["could not receive data from WAL", "could not start WAL", "connect to the primary", "highest timeline "];
-    let lines = log.lines().rev().filter_map(LogLine::parse);
-    let mut lines = lines.take_while(|line| !line.message.starts_with("started streaming WAL"));
+    let mut lines = lines(log).rev().take_while(|line| !line.message.starts_with("started streaming WAL"));
     Some(lines.find(|line| line.level == "FATAL" && ERRORS.iter().any(|it| line.message.contains(it)))?.message)
 }
 

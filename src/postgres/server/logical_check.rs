@@ -14,7 +14,7 @@ use crate::client::query::{self, IS_STOPPED};
 use pgherd_cluster::link::{LinkPhase, object_name};
 use pgherd_cluster::symptoms::{FailingStep, LinkFault, LinkFaultKind};
 
-use super::{QUERY_LIMIT, ServerInner, last_words};
+use super::{QUERY_LIMIT, ServerInner, last_words, log_tail};
 
 /// Time between two looks.
 const PERIOD: Duration = Duration::from_secs(10);
@@ -183,7 +183,7 @@ pub(super) async fn watch(inner: Arc<ServerInner>) {
 async fn look(inner: &ServerInner, watched: &mut BTreeMap<String, Watched>) -> Option<Vec<(String, Fault)>> {
     let copy_errors = if inner.known.lock().version >= Some(150_000) { COPY_ERRORS } else { "NULL" };
     let query = DATABASES.replace("{is_stopped}", IS_STOPPED).replace("{copy_errors}", copy_errors);
-    let databases: Vec<Database> = inner.read_json(&query).await?;
+    let databases: Vec<Database> = inner.read_json(&query).await.ok()?;
     watched.retain(|name, _| databases.iter().any(|database| database.name == *name));
     let mut faults = Vec::new();
     for mut database in databases {
@@ -192,7 +192,7 @@ async fn look(inner: &ServerInner, watched: &mut BTreeMap<String, Watched>) -> O
         let contents = timeout(QUERY_LIMIT, contents(inner, &name)).await.ok().flatten();
         database.contents = contents.unwrap_or_else(|| known.last.contents.clone());
         if database.contents.phase.is_some() {
-            database.is_busy = inner.read_json(&IS_BUSY.replace("{link}", &escape_literal(&link))).await?;
+            database.is_busy = inner.read_json(&IS_BUSY.replace("{link}", &escape_literal(&link))).await.ok()?;
         }
         faults.extend(known.observe(database).into_iter().map(|fault| (name.clone(), fault)));
     }
@@ -207,7 +207,7 @@ async fn contents(inner: &ServerInner, database: &str) -> Option<Contents> {
 }
 
 async fn publish(inner: &ServerInner, faults: Vec<(String, Fault)>) {
-    let log = if faults.is_empty() { String::new() } else { last_words::read(&inner.installation).await };
+    let log = if faults.is_empty() { String::new() } else { log_tail::read(inner).await };
     let (mut links, mut errors) = (Vec::new(), Vec::new());
     for (database, fault) in faults {
         let explained = |name: String, plain: &str| {
@@ -224,9 +224,9 @@ async fn publish(inner: &ServerInner, faults: Vec<(String, Fault)>) {
             Fault::Uncopied(name) => errors.push(explained(name, "the first copy of a table keeps failing")),
         }
     }
-    let are_errors_new = inner.errors.lock().set_objects(FailingStep::Subscription, &errors);
+    inner.set_step_errors(FailingStep::Subscription, &errors);
     let before = std::mem::replace(&mut inner.known.lock().link_faults, links.clone());
-    if are_errors_new || before != links {
+    if before != links {
         inner.events.notify_one();
     }
 }

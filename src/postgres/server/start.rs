@@ -15,7 +15,6 @@ use crate::create::bootstrap::subscriptions::NO_SUBSCRIPTIONS;
 use crate::data::{data_dir, data_dir_removal, mounts, promotion, unfinished};
 use crate::processes::process::{self, PidFile, PidFileOwner, Postmaster, PostmasterCommand};
 use crate::processes::process_tree;
-use crate::processes::relay::{KeptLines, RelayedOutput};
 use crate::wal::skipped_timelines::release_timelines;
 use crate::{PgError, Recovery, StartOutcome, StartPlan, StopMode, StopPlan, version};
 use pgherd_cluster::{PendingValue, PostgresState, Role};
@@ -23,7 +22,7 @@ use pgherd_io::spawn;
 
 use super::files::{ConfigFiles, SignalFile, recovery_on_disk};
 use super::readiness::{self, POLL_INTERVAL, Readiness};
-use super::{ServerInner, blocking, failure, file_check, role, settings, stop, target_timeline};
+use super::{ServerInner, blocking, failure, file_check, log_tail, role, settings, stop, target_timeline};
 
 /// If the pid file says `ready` but the server does not answer for this long, it counts as started.
 const ASSUME_READY_AFTER: Duration = Duration::from_secs(3);
@@ -38,9 +37,6 @@ const QUIT_TRIES: usize = 5;
 /// `pg_ctl stop` looks for the end of the pid file ten times a second. If a new server has written one by then, it
 /// waits for a minute, and fails.
 const PG_CTL_PAUSE: Duration = Duration::from_millis(250);
-
-/// A start that fails says why within this many lines.
-const START_LINES: u16 = 500;
 
 pub(super) async fn restart(
     inner: &Arc<ServerInner>,
@@ -122,7 +118,7 @@ pub(super) async fn start(
         tokio::time::sleep_until(inner.installation.state().1 + PG_CTL_PAUSE).await;
     }
     inner.installation.set_state(state);
-    inner.known.lock().start_output = None;
+    inner.known.lock().output = None;
     let previous = inner.installation.postmaster.get();
     let started = start_now(inner, plan, unrelated_pid, quits, cancel).await;
     if let Err(error) = &started {
@@ -164,11 +160,7 @@ async fn start_now(
         tracing::info!("Telling pg_ctl that it is safe to ignore postmaster.pid for process {pid}");
         spawn.env.insert("PG_GRANDPARENT_PID".to_owned(), pid.to_string());
     }
-    // A relay stays for as long as its server runs, so only a start that is likely to fail gets one.
-    let is_failing = inner.known.lock().is_start_failing;
-    let (output, stream) =
-        if is_failing { RelayedOutput::start(KeptLines::First(START_LINES)).await } else { None }.unzip();
-    inner.known.lock().start_output = output.map(Arc::new);
+    let stream = log_tail::relay_for_start(inner).await;
     stop::end_orphans(inner).await;
     // Until here, nothing has been started. A later call of `quit_now` either finds the new process or is noticed
     // below.

@@ -64,7 +64,7 @@ impl StepErrors {
                 self.end(&[FailingStep::Rewind]);
             }
             if monitor.in_recovery {
-                self.end(&[FailingStep::Subscription]);
+                self.end(&[FailingStep::Subscription, FailingStep::Superuser]);
             }
         }
         if !found.is_postmaster_alive {
@@ -94,7 +94,7 @@ impl StepErrors {
 }
 
 /// Whether two messages differ only in numbers, such as times, process IDs and WAL positions.
-fn is_repetition(old: &str, new: &str) -> bool {
+pub(super) fn is_repetition(old: &str, new: &str) -> bool {
     let is_text = |c: &char| !matches!(c, '0'..='9' | 'A'..='F');
     old.chars().filter(is_text).eq(new.chars().filter(is_text))
 }

@@ -1,22 +1,32 @@
 //! Checks in the background what would keep an ordinary role from writing on this primary. The check only reads, so it
 //! writes no WAL and takes no transaction ID. It asks the lock manager only while an old statement waits.
 
+use std::collections::BTreeSet;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use postgres_protocol::escape::escape_literal;
 use serde::Deserialize;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
-use pgherd_cluster::symptoms::{ConnectionLimit, ReadOnlyOrigin, WriteObstacle};
+use pgherd_cluster::symptoms::{ConnectionLimit, FailingStep, ReadOnlyOrigin, WriteObstacle};
 
 use super::ServerInner;
+use super::client_errors::{self, Failure, Streak};
+use super::crashes::Crashes;
+use super::log_tail::LogFollower;
+use crate::client::connection::ConnectionFailure;
 
 /// Time between two checks.
 const PERIOD: Duration = Duration::from_secs(5);
 
 /// The last result is forgotten when this many checks in a row have failed.
-const MAX_FAILURES: u32 = 3;
+const MAX_FAILURES: u32 = 2;
+
+/// A commit is looked for among this many of the last transactions.
+const MAX_XIDS: u64 = 1000;
 
 /// The server's setting by its files, in the form of [`WriteFacts::of_server`].
 const IN_FILES: &str = "SELECT coalesce((SELECT json_build_array(setting::bool, sourcefile) FROM pg_file_settings \
@@ -38,6 +48,10 @@ struct WriteFacts {
     full: Vec<(Option<String>, u32, String)>,
     wraparound: Option<String>,
     has_waiters: bool,
+    /// The role of the session, if that is no superuser.
+    mere_role: Option<String>,
+    /// The first transaction ID after those that have ended, with its epoch.
+    next_xid: u64,
 }
 
 impl WriteFacts {
@@ -64,34 +78,87 @@ impl WriteFacts {
     }
 }
 
+/// What one check of a primary leaves for the next.
+#[derive(Default)]
+struct Earlier {
+    obstacles: Vec<WriteObstacle>,
+    next_xid: Option<u64>,
+    streak: Option<Streak>,
+    /// The number of checks in a row that have failed.
+    failures: u32,
+}
+
 /// Checks until the task is dropped. Notifies the agent when the result changes.
 pub(super) async fn watch(inner: Arc<ServerInner>) {
-    let (mut before, mut failures) = (Vec::new(), 0);
+    let (mut log, mut crashes, mut earlier) = (LogFollower::default(), Crashes::default(), Earlier::default());
     loop {
-        if timeout(PERIOD, inner.new_primary.notified()).await.is_ok() {
-            before.clear();
+        let is_new = timeout(PERIOD, inner.new_primary.notified()).await.is_ok();
+        let mut news = log.news(&inner).await;
+        inner.set_step_error(FailingStep::Server, crashes.after(&news, Instant::now()));
+        if is_new {
+            // A standby rightly refuses writes.
+            (earlier, news) = Default::default();
         }
         let Some(primary) = inner.running_primary() else { continue };
-        let seen = look(&inner).await;
-        failures = if seen.is_some() { 0 } else { MAX_FAILURES.min(failures + 1) };
-        if (1..MAX_FAILURES).contains(&failures) || inner.running_primary() != Some(primary) {
+        let seen = look(&inner, &news, &mut earlier).await;
+        earlier.failures = if seen.is_ok() { 0 } else { MAX_FAILURES.min(earlier.failures + 1) };
+        if (1..MAX_FAILURES).contains(&earlier.failures) || inner.running_primary() != Some(primary) {
             continue;
         }
         let mut known = inner.known.lock();
-        let found = seen.map(|seen| confirmed(seen, &mut before, known.version >= Some(140_000)));
+        let found = match seen {
+            Ok(seen) => Some(confirmed(seen, &mut earlier.obstacles, known.version >= Some(140_000))),
+            Err(failure) => matches!(failure, ConnectionFailure::NoResponse(_)).then(|| vec![WriteObstacle::NoAnswer]),
+        };
         if std::mem::replace(&mut known.write_obstacles, found) != known.write_obstacles {
             inner.events.notify_one();
         }
     }
 }
 
-async fn look(inner: &ServerInner) -> Option<Vec<WriteObstacle>> {
+/// `news`: the lines of the server's log since the last check.
+async fn look(inner: &ServerInner, news: &str, earlier: &mut Earlier) -> Result<Vec<WriteObstacle>, ConnectionFailure> {
     let mut facts: WriteFacts = inner.read_json(include_str!("write_check.sql")).await?;
+    let mere_role = facts.mere_role.take().map(|role| (role, "it is no superuser".to_owned()));
+    inner.set_step_errors(FailingStep::Superuser, mere_role.as_slice());
     if facts.of_server.is_none() && facts.of_all_roles.is_none() {
         facts.of_server = Some(inner.read_json(IN_FILES).await?);
     }
     let locked = if facts.has_waiters { inner.read_json(include_str!("lock_holders.sql")).await? } else { Vec::new() };
-    Some([facts.obstacles(&std::path::absolute(inner.installation.config_file()).ok()?), locked].concat())
+    let first_xid = earlier.next_xid.replace(facts.next_xid).unwrap_or(facts.next_xid);
+    let mut failures = client_errors::failures(news);
+    if !failures.is_empty() || earlier.streak.is_some() {
+        let (has_commits, shut_out) = outcomes(inner, first_xid..facts.next_xid, &failures).await?;
+        failures.retain(|failure| failure.role.as_ref().is_none_or(|role| shut_out.contains(role)));
+        earlier.streak = Streak::after(earlier.streak.take(), &failures, has_commits);
+    }
+    let own_file = inner.installation.config_file();
+    let mut found = [facts.obstacles(&std::path::absolute(&own_file).unwrap_or(own_file)), locked].concat();
+    found.extend(earlier.streak.as_ref().and_then(Streak::obstacle));
+    Ok(found)
+}
+
+/// Returns whether one of these transactions has committed, and those roles of the failures that belong to
+/// applications and have no new session.
+async fn outcomes(
+    inner: &ServerInner,
+    xids: Range<u64>,
+    failures: &[Failure],
+) -> Result<(bool, Vec<String>), ConnectionFailure> {
+    let config = inner.installation.config();
+    let rewinder = config.rewind.as_ref().and_then(|user| user.username.as_ref());
+    let roles =
+        BTreeSet::from_iter(failures.iter().filter_map(|it| it.role.as_ref()).filter(|it| Some(*it) != rewinder));
+    let roles = escape_literal(&serde_json::json!(roles).to_string());
+    let (first, end, seconds) = (xids.start.max(xids.end.saturating_sub(MAX_XIDS)), xids.end, PERIOD.as_secs());
+    let query = format!(
+        "SELECT json_build_array(\
+         EXISTS (SELECT FROM generate_series({first}, {end} - 1) id WHERE txid_status(id) = 'committed'), \
+         ARRAY(SELECT rolname FROM pg_roles r WHERE {roles}::jsonb ? rolname AND NOT (rolsuper OR rolreplication) \
+         AND NOT EXISTS (SELECT FROM pg_stat_activity WHERE usesysid = r.oid \
+         AND backend_start > now() - interval '{seconds} s')))"
+    );
+    inner.read_json(&query).await
 }
 
 /// Leaves out the obstacles that count only in the second look, and stores this look in `before`. A server that does
@@ -111,7 +178,11 @@ fn confirmed(mut seen: Vec<WriteObstacle>, before: &mut Vec<WriteObstacle>, know
     seen.retain(|obstacle| match obstacle {
         WriteObstacle::NoConnections { .. } => before.contains(obstacle),
         WriteObstacle::Locked { .. } => knows_waits || before.contains(obstacle),
-        WriteObstacle::ReadOnly { .. } | WriteObstacle::Wraparound { .. } | WriteObstacle::Other => true,
+        WriteObstacle::ReadOnly { .. }
+        | WriteObstacle::Wraparound { .. }
+        | WriteObstacle::ClientsFail { .. }
+        | WriteObstacle::NoAnswer
+        | WriteObstacle::Other => true,
     });
     seen
 }

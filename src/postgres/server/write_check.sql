@@ -29,5 +29,7 @@ SELECT json_build_object(
     'wraparound', (SELECT datname FROM pg_database WHERE datconnlimit <> -2 AND age(datfrozenxid) >= 2147483647
             - CASE WHEN current_setting('server_version_num')::int >= 140000 THEN 3000000 ELSE 1000000 END
         ORDER BY age(datfrozenxid) DESC, datname LIMIT 1),
+    'mere_role', (SELECT rolname FROM pg_roles WHERE rolname = current_user AND NOT rolsuper),
+    'next_xid', txid_snapshot_xmax(txid_current_snapshot()),
     'has_waiters', EXISTS (SELECT FROM clients WHERE wait_event_type = 'Lock'
         AND wait_event IN ('relation', 'transactionid') AND query_start <= now() - interval '10 s'))

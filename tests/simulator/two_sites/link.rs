@@ -103,7 +103,7 @@ impl FarSite {
         travel(from, node).await;
         let process = Arc::clone(&self.processes[site].lock()[member]);
         let shared = process.shared.get().filter(|_| !process.is_over()).ok_or("connection refused")?;
-        let answer = process.run(async { shared.sites.answer(message.clone()) }).await;
+        let answer = process.run(async { shared.sites.answer_with_code(message.clone()) }).await;
         travel(node, from).await;
         answer
     }

@@ -4,11 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::TryFutureExt as _;
 use serde_json::{Map, Value};
 use tokio::time::{Instant, timeout};
 use tracing::{info, warn};
 
 use crate::cycle::task::chain;
+use crate::dcs_refusal::DcsRefusal;
 use crate::fencing::guard;
 use crate::fencing::lease::RequestInstant;
 use pgherd_cluster::{FailoverKey, LeaderChange, MemberName, MemberReport, Status, SyncState, Version};
@@ -152,6 +154,7 @@ impl Executor {
             Ok(Ok(false)) => LockOutcome::Lost,
             Ok(Err(error @ (DcsError::Refused { .. } | DcsError::Denied { .. }))) => {
                 warn!("{}", chain(&error));
+                self.refusal_note()(&error);
                 LockOutcome::Lost
             }
             Ok(Err(error)) => LockOutcome::Unreachable(chain(&error)),
@@ -283,6 +286,12 @@ impl Executor {
         }
     }
 
+    /// Returns the function that records the error of a write for the diagnosis.
+    fn refusal_note(&self) -> impl Fn(&DcsError) + use<> {
+        let (shared, loop_wait) = (Arc::clone(&self.shared), self.settings.dynamic.loop_wait);
+        move |error| shared.update(|state| DcsRefusal::note(&mut state.dcs_refusal, error, loop_wait))
+    }
+
     pub(super) async fn publish(&mut self, value: &Map<String, Value>) {
         let mut value = value.clone();
         let is_guard_missing = self.lease.guard().get() == guard::GuardState::Missing;
@@ -301,8 +310,9 @@ impl Executor {
         };
         value.extend(report.fields());
         let dcs = Arc::clone(&self.ports.dcs);
-        if self.attempt_unless_unresponsive(dcs.touch_member(&value)).await.is_some() {
+        if self.attempt_unless_unresponsive(dcs.touch_member(&value).inspect_err(self.refusal_note())).await.is_some() {
             self.shared.update(|state| state.published = value);
         }
+        self.shared.update(|state| state.is_publishing_unanswered = self.is_dcs_unresponsive);
     }
 }

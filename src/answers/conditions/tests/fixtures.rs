@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::conditions::{CheckLimits, Facts, Latency};
+use crate::conditions::{CheckLimits, Facts, Latency, PoolerTrial};
 use crate::view::{
     Groups, KnownFrom, MembersView, MissingMember, ServerReport, ServerReports, Survey, ViewSource, members,
 };
@@ -80,14 +80,19 @@ pub(super) fn with_facts<T>(changes: &str, groups: Groups, look: impl FnOnce(&Fa
     });
     let time = Duration::from_millis(world["latency"].as_u64().unwrap_or(1));
     let (view, store, decisions) = (view(&world, &survey, groups), store(&world), BTreeMap::new());
+    let absentee: Option<_> = serde_json::from_value(world["absentee"].clone()).unwrap();
+    let pooler = world["pooler"].as_str().map(|why| PoolerTrial::Fails { why: why.into(), advice: "start it".into() });
     let facts = Facts {
+        poolers: pooler.as_slice(),
         view: &view,
         now: NOW,
         limits: CheckLimits { members: world["least"].as_u64(), scheduled: true, ..CheckLimits::default() },
         survey: Some(&survey),
         servers: Some(&servers),
         decisions: Some(&decisions),
+        absentees: absentee.as_slice(),
         logins: &logins,
+        dcs_refusal: None,
         latency: Some(Latency { requests: 1, median: time, read: time, write: time }),
         store: Some(store.as_ref().ok_or("no answer")),
         other_site: world["other_site"].as_object(),

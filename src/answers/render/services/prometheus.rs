@@ -3,7 +3,7 @@
 use serde_json::{Map, Value, json};
 
 use crate::render::yaml;
-use crate::view::{Endpoint, identifier};
+use crate::view::{Endpoint, Groups, identifier};
 use pgherd_config::CtlConfig;
 use pgherd_config::address::join_host_port;
 
@@ -17,16 +17,27 @@ pub const DASHBOARD: &str = include_str!("../../../../deploy/monitoring/dashboar
 
 /// Returns the configuration.
 pub fn configuration(cluster: &str, members: &[Endpoint], ctl: &CtlConfig) -> String {
+    configuration_of_group(cluster, Groups::Plain, members, ctl)
+}
+
+/// Returns the configuration for one Citus group. All groups have one `scope`, so the alert rules need another label.
+pub fn configuration_of_group(cluster: &str, group: Groups, members: &[Endpoint], ctl: &CtlConfig) -> String {
+    let (mut name, mut labels) = (format!("pgherd-{}", identifier(cluster)), json!({"scope": cluster}));
+    if let Groups::One(group) = group {
+        name.extend((group != 0).then(|| format!("-{group}")));
+        labels["group"] = group.to_string().into();
+    }
     let mut groups = Vec::new();
     for (is_https, scheme) in [(false, "http"), (true, "https")] {
         let targets = members.iter().filter(|member| member.is_https == is_https);
         let targets: Vec<String> = targets.map(|member| join_host_port(&member.api_host, member.api_port)).collect();
         if !targets.is_empty() {
-            groups.push(json!({"targets": targets, "labels": {"scope": cluster, "__scheme__": scheme}}));
+            labels["__scheme__"] = scheme.into();
+            groups.push(json!({"targets": targets, "labels": labels}));
         }
     }
     let mut job = Map::new();
-    job.insert("job_name".to_owned(), format!("pgherd-{}", identifier(cluster)).into());
+    job.insert("job_name".to_owned(), name.into());
     // The members' metrics have the label `scope`, too.
     job.insert("honor_labels".to_owned(), true.into());
     job.insert("static_configs".to_owned(), groups.into());
