@@ -19,3 +19,4 @@ mod postgres_server;
 mod setup;
 #[path = "../support/mod.rs"]
 mod support;
+mod views;

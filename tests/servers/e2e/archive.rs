@@ -135,6 +135,8 @@ async fn a_repository_that_has_become_empty_is_not_created_again() {
         .await;
     let writer = Writer::start(&cluster).await;
     unmount(&cluster);
+    cluster.sql(0, "SELECT pg_switch_wal()").await.unwrap();
+    list_says(&cluster, "is empty now").await;
     cluster.switch_to(1, LONG).await;
     assert_alarm(&cluster).await;
     (0..2).for_each(|i| cluster.terminate_agent(i, LONG));

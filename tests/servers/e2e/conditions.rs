@@ -6,110 +6,42 @@ use std::process::Command;
 use std::time::Duration;
 
 use pgherd::ctl::conditions::{
-    Impact, Kind, backups, commits, leader, logical, members, rejoining, replication, settings, writes,
+    access, addresses, backups, commits, failover, leader, logical, members, rejoining, replication, settings, writes,
 };
 use serde_json::{Value, json};
 use tokio_postgres::{Client, NoTls};
 
 use super::diagnostics::live_view;
-use crate::support::harness::{AgentKind, Cluster, PASSWORD, Store, signal, stderr, stdout};
-use crate::support::prerequisites::program;
+use crate::support::harness::{AgentKind, Cluster, PASSWORD, Store, signal, stderr};
 use crate::support::wait::Wait;
+use crate::views::{
+    ASKING, Views, assert_quiet, assert_quiet_during, conditions, is_alerted, paste, scrape, wait_named, wait_named_by,
+};
+
+mod clients;
+mod stores;
 
 const LONG: Duration = Duration::from_secs(90);
 
-/// The conditions in the document of a command.
-fn conditions(cluster: &Cluster, command: &str) -> Vec<Value> {
-    let document: Value = serde_json::from_str(&stdout(&cluster.ctl(&[command, "-f", "json"]))).unwrap_or_default();
-    let parts = ["findings", "clusters"].iter().filter_map(|field| document[field].as_array()).flatten();
-    parts.chain([&document]).filter_map(|part| part["conditions"].as_array()).flatten().cloned().collect()
-}
+impl Views for Cluster {
+    fn command(&self, args: &[&str]) -> Command {
+        let mut command = self.ctl_command(args);
+        command.env("PGUSER", "postgres").env("PGPASSWORD", PASSWORD);
+        command
+    }
 
-/// The series of all members, each with its value.
-async fn series(cluster: &Cluster) -> Vec<(String, String)> {
-    let mut all = Vec::new();
-    for i in 0..cluster.members.len() {
-        let page = cluster.get(i, "/metrics").await.map(|(_, page)| page);
-        all.push((
-            format!(r#"up{{job="pgherd-e2e",scope="e2e",instance="{i}"}}"#),
-            u8::from(page.is_some()).to_string(),
-        ));
-        let lines = page.iter().flat_map(|page| page.lines()).filter(|line| !line.starts_with('#'));
-        all.extend(lines.filter_map(|line| line.rsplit_once(' ')).map(|(name, value)| (name.into(), value.into())));
+    fn metrics(&self) -> Vec<Option<String>> {
+        let page = |port| scrape(Command::new("curl"), &format!("http://127.0.0.1:{port}"));
+        self.members.iter().map(|member| page(member.api_port)).collect()
     }
-    all
-}
 
-/// Whether Prometheus fires an alert for the condition if the metrics stay as they are for twelve minutes.
-async fn is_alerted(cluster: &Cluster, kind: &Kind) -> bool {
-    let (series, code) = (series(cluster).await, format!(r#"code="{}""#, kind.code));
-    if kind.has_metric && series.iter().all(|(name, _)| !name.contains(&code)) {
-        return false;
+    fn logs(&self) -> String {
+        self.dump()
     }
-    let series = series.iter().map(|(name, value)| json!({"series": name, "values": format!("{value}+0x12")}));
-    let firing = |label: &str| format!(r#"ALERTS{{alertstate="firing",{label}}}"#);
-    let other = firing(&format!(r#"alertname="{}""#, kind.alert.unwrap_or_default()));
-    let expression = format!("count({} or {other}) > bool 0", firing(&code));
-    let test = json!({"expr": expression, "eval_time": "12m", "exp_samples": [{"labels": "{}", "value": 1}]});
-    let test = json!({"interval": "1m", "input_series": Vec::from_iter(series), "promql_expr_test": [test]});
-    cluster.write("alerts.yml", &cluster.run_ctl(&["generate", "alerts"]));
-    cluster.write("alerts_test.yml", &json!({"rule_files": ["alerts.yml"], "tests": [test]}).to_string());
-    let mut promtool = Command::new(program("/usr/bin/promtool", "prometheus").unwrap());
-    let output = promtool.args(["test", "rules"]).arg(cluster.path("alerts_test.yml")).output().unwrap();
-    assert!(output.status.success() || stderr(&output).contains("got:"), "{}", stderr(&output));
-    output.status.success()
-}
 
-/// Waits until each of these commands names the condition with this evidence, and its alert fires. Returns the steps
-/// that the last command advises.
-pub async fn wait_named_by(cluster: &Cluster, commands: &[&str], kind: &Kind, evidence: &str) -> Vec<String> {
-    let is_it = |it: &Value| it["code"] == kind.code && it["text"].as_str().unwrap().contains(evidence);
-    let (mut wait, mut steps) = (Wait::at_most(LONG), Value::Null);
-    for command in commands {
-        steps = loop {
-            let found = conditions(cluster, command);
-            if let Some(condition) = found.iter().find(|it| is_it(it)) {
-                break condition["next"].clone();
-            }
-            assert!(
-                wait.pause().await,
-                "`{command}` lacks {} with `{evidence}`: {found:#?}\n{}",
-                kind.code,
-                cluster.dump()
-            );
-        };
+    fn assert_live(&self, is_it: &dyn Fn(&Value) -> bool) {
+        live_view(self, |view| view["conditions"].as_array().unwrap().iter().any(is_it));
     }
-    if commands.contains(&"list") {
-        let has_it = |view: &Value| view["conditions"].as_array().unwrap().iter().any(is_it);
-        assert!(has_it(&live_view(cluster, has_it)), "`web` lacks {}", kind.code);
-    }
-    if kind.has_metric || kind.alert.is_some() {
-        cluster.until(&format!("the alert for {}", kind.code), LONG, async || is_alerted(cluster, kind).await).await;
-    }
-    if kind.impact == Impact::Outage {
-        assert_eq!(cluster.ctl(&["check"]).status.code(), Some(2), "{}", kind.code);
-    }
-    serde_json::from_value(steps).unwrap()
-}
-
-/// The same for a condition that the members publish, so that every view has it.
-pub async fn wait_named(cluster: &Cluster, kind: &Kind, evidence: &str) -> Vec<String> {
-    wait_named_by(cluster, &["list", "check", "doctor", "explain"], kind, evidence).await
-}
-
-/// Pastes the command of a step into a shell on a terminal, and answers its questions with yes.
-fn paste(cluster: &Cluster, step: &str) {
-    let start = ["sed ", "pgherdctl "].iter().find_map(|program| step.find(program)).unwrap();
-    let ctl = cluster.ctl_command(&[]);
-    let words =
-        Vec::from_iter([ctl.get_program()].into_iter().chain(ctl.get_args()).map(|it| format!("'{}'", it.display())));
-    let command = step[start..].split("   (").next().unwrap();
-    cluster.write("pasted", &format!("pgherdctl() {{ {} \"$@\"; }}\n{command}\n", words.join(" ")));
-    let mut shell = Command::new("sh");
-    shell.env("PGUSER", "postgres").env("PGPASSWORD", PASSWORD);
-    shell.args(["-c", r"printf 'y\ny\n' | PAGER=cat script -qec 'sh pasted' /dev/null"]).current_dir(cluster.path(""));
-    let output = shell.envs(ctl.get_envs().filter_map(|(name, value)| Some((name, value?)))).output().unwrap();
-    assert!(output.status.success(), "{command}: {}{}", stdout(&output), stderr(&output));
 }
 
 /// Waits until no view has a condition, and the application writes.
@@ -163,7 +95,7 @@ async fn cluster() -> Cluster {
 async fn every_view_says_why_an_application_cannot_write() {
     let cluster = cluster().await;
     run(&cluster, 0, &["ALTER SYSTEM SET default_transaction_read_only = on", "SELECT pg_reload_conf()"]).await;
-    let steps = wait_named(&cluster, writes::READ_ONLY, "ALTER SYSTEM").await;
+    let steps = wait_named(&cluster, writes::READ_ONLY, "ALTER SYSTEM");
     assert!(write(&cluster).await.is_err() && stderr(&cluster.ctl(&["forecast"])).contains("has an outage"));
     paste(&cluster, &steps[0]);
     wait_calm(&cluster).await;
@@ -172,7 +104,7 @@ async fn every_view_says_why_an_application_cannot_write() {
     holder.batch_execute("BEGIN; LOCK t").await.unwrap();
     let waiter = application(&cluster).await.unwrap();
     let written = tokio::spawn(async move { waiter.batch_execute("INSERT INTO t DEFAULT VALUES").await });
-    paste(&cluster, &wait_named(&cluster, writes::STATEMENTS_LOCKED, "is idle").await[0]);
+    paste(&cluster, &wait_named(&cluster, writes::STATEMENTS_LOCKED, "is idle")[0]);
     wait_calm(&cluster).await;
     written.await.unwrap().unwrap();
 }
@@ -184,17 +116,17 @@ async fn the_advice_fits_each_origin_of_an_obstacle_to_writes() {
         [("ROLE ALL", writes::READ_ONLY, "ROLE ALL"), ("DATABASE shop", writes::DATABASE_READ_ONLY, "shop")]
     {
         run(&cluster, 0, &[&format!("ALTER {object} SET default_transaction_read_only = on")]).await;
-        paste(&cluster, &wait_named(&cluster, kind, evidence).await[0]);
+        paste(&cluster, &wait_named(&cluster, kind, evidence)[0]);
         wait_calm(&cluster).await;
     }
     let file = cluster.path("data-n0/postgresql.base.conf");
     fs::write(&file, fs::read_to_string(&file).unwrap() + "default_transaction_read_only = on\n").unwrap();
     run(&cluster, 0, &["SELECT pg_reload_conf()"]).await;
-    paste(&cluster, &wait_named(&cluster, writes::READ_ONLY, "postgresql.base.conf").await[0]);
+    paste(&cluster, &wait_named(&cluster, writes::READ_ONLY, "postgresql.base.conf")[0]);
     wait_calm(&cluster).await;
 
     cluster.run_ctl(&["edit-config", "--yes", "-p", "default_transaction_read_only=on"]);
-    paste(&cluster, &wait_named(&cluster, writes::READ_ONLY, "dynamic configuration").await[0]);
+    paste(&cluster, &wait_named(&cluster, writes::READ_ONLY, "dynamic configuration")[0]);
     wait_calm(&cluster).await;
 
     for (limit, evidence) in [(5, "database shop"), (-1, "of n0")] {
@@ -208,14 +140,14 @@ async fn the_advice_fits_each_origin_of_an_obstacle_to_writes() {
             !conditions(&cluster, "list").is_empty()
         };
         cluster.until("a full server", LONG, is_full).await;
-        paste(&cluster, &wait_named(&cluster, writes::CONNECTIONS_USED_UP, evidence).await[0]);
+        paste(&cluster, &wait_named(&cluster, writes::CONNECTIONS_USED_UP, evidence)[0]);
         wait_calm(&cluster).await;
     }
 
     let session = application(&cluster).await.unwrap();
     session.batch_execute("BEGIN; LOCK t; PREPARE TRANSACTION 'it''s $$'").await.unwrap();
     tokio::spawn(async move { session.batch_execute("TABLE t").await });
-    paste(&cluster, &wait_named(&cluster, writes::STATEMENTS_LOCKED, "prepared transaction").await[1]);
+    paste(&cluster, &wait_named(&cluster, writes::STATEMENTS_LOCKED, "prepared transaction")[1]);
     wait_calm(&cluster).await;
 }
 
@@ -224,12 +156,12 @@ async fn outages_of_the_leader_end_with_their_advice() {
     let mut cluster = cluster().await;
     cluster.run_ctl(&["pause", "--wait"]);
     run(&cluster, 1, &["SELECT pg_promote()"]).await;
-    paste(&cluster, &wait_named(&cluster, leader::SEVERAL_PRIMARIES, "n1 is a primary").await[0]);
+    paste(&cluster, &wait_named(&cluster, leader::SEVERAL_PRIMARIES, "n1 is a primary")[0]);
     wait_calm(&cluster).await;
 
     cluster.run_ctl(&["edit-config", "--yes", "-s", "synchronous_mode=true", "-s", "synchronous_mode_strict=true"]);
     cluster.terminate_agent(1, LONG);
-    let steps = wait_named(&cluster, commits::COMMITS_WAIT, "strict").await;
+    let steps = wait_named(&cluster, commits::COMMITS_WAIT, "strict");
     assert!(steps[0].starts_with("start the agent of n1"), "{steps:?}");
     paste(&cluster, steps.last().unwrap());
     write(&cluster).await.unwrap();
@@ -238,20 +170,19 @@ async fn outages_of_the_leader_end_with_their_advice() {
 
     cluster.run_ctl(&["pause", "--wait"]);
     cluster.kill_postmaster(0);
-    paste(&cluster, &wait_named(&cluster, leader::NO_LEADER, "no leader").await[0]);
+    paste(&cluster, &wait_named(&cluster, leader::NO_LEADER, "no leader")[0]);
     wait_calm(&cluster).await;
 
     cluster.ctl(&["edit-config", "--yes", "-p", "timezone=Mars"]);
-    paste(
-        &cluster,
-        &wait_named_by(&cluster, &["check", "doctor", "explain"], settings::PARAMETER_REJECTED, "Mars").await[0],
-    );
+    paste(&cluster, &wait_named_by(&cluster, ASKING, settings::PARAMETER_REJECTED, "Mars")[0]);
     wait_calm(&cluster).await;
 
+    cluster.run_ctl(&["pause", "--wait"]);
     // The key of the leader still says that its server runs.
     let server = cluster.server_processes(cluster.wait_leader(LONG, |_| true).await);
     server.iter().for_each(|pid| signal(*pid, "STOP"));
     let found = conditions(&cluster, "check");
+    wait_named(&cluster, leader::LEADER_DOWN, "its server does not answer");
     server.iter().for_each(|pid| signal(*pid, "CONT"));
     assert_eq!(found[0]["impact"], "outage", "{found:?}");
 }
@@ -261,13 +192,13 @@ async fn a_step_that_keeps_failing_is_quoted_until_it_succeeds() {
     let mut cluster = cluster().await;
     cluster.run_ctl(&["edit-config", "--yes", "-p", "archive_command=cp %p /nowhere/%f"]);
     run(&cluster, 0, &["CREATE TABLE wal ()", "SELECT pg_switch_wal()"]).await;
-    wait_named(&cluster, backups::ARCHIVE_BEHIND, "No such file or directory").await;
+    wait_named(&cluster, backups::ARCHIVE_BEHIND, "No such file or directory");
     cluster.run_ctl(&["edit-config", "--yes", "--undo"]);
     run(&cluster, 0, &["DROP TABLE wal", "SELECT pg_switch_wal()"]).await;
 
     let create = "CREATE SUBSCRIPTION s CONNECTION 'host=/nowhere' PUBLICATION p WITH (connect = false)";
     run(&cluster, 0, &[create, "ALTER SUBSCRIPTION s ENABLE"]).await;
-    wait_named(&cluster, logical::SUBSCRIPTION_FAILS, "/nowhere").await;
+    wait_named(&cluster, logical::SUBSCRIPTION_FAILS, "/nowhere");
     run(&cluster, 0, &["ALTER SUBSCRIPTION s DISABLE"]).await;
     wait_calm(&cluster).await;
 
@@ -280,23 +211,30 @@ async fn a_step_that_keeps_failing_is_quoted_until_it_succeeds() {
         ],
     )
     .await;
-    wait_named(&cluster, replication::REPLICA_NOT_STREAMING, "password authentication failed").await;
-    paste(&cluster, &wait_named(&cluster, replication::NO_REPLICA, "no replica").await[0]);
+    wait_named(&cluster, replication::REPLICA_NOT_STREAMING, "password authentication failed");
+    paste(&cluster, &wait_named(&cluster, replication::NO_REPLICA, "no replica")[0]);
     wait_calm(&cluster).await;
 
     cluster.terminate_agent(1, LONG);
     let squatter = std::net::TcpListener::bind(("127.0.0.1", cluster.members[1].pg_port)).unwrap();
     cluster.start(1);
-    wait_named(&cluster, members::REPLICA_DOWN, "Address already in use").await;
+    wait_named(&cluster, members::REPLICA_DOWN, "Address already in use");
     drop(squatter);
+    wait_calm(&cluster).await;
+
+    let socket = cluster.sql(1, "SHOW unix_socket_directories").await.unwrap()[0][0].clone().unwrap();
+    cluster.terminate_agent(1, LONG);
+    fs::write(format!("{socket}/.s.PGSQL.{}.lock", cluster.members[1].pg_port), "").unwrap();
+    cluster.start(1);
+    paste(&cluster, &wait_named(&cluster, members::REPLICA_DOWN, "is empty")[0]);
     wait_calm(&cluster).await;
 
     let fill = "SELECT pg_create_physical_replication_slot('s' || i) \
         FROM generate_series(1, 10 - (SELECT count(*) FROM pg_replication_slots)) i";
     run(&cluster, 0, &[fill]).await;
-    wait_named_by(&cluster, &["doctor"], rejoining::NO_ROOM_FOR_COPY, "max_replication_slots").await;
+    wait_named_by(&cluster, &["doctor"], rejoining::NO_ROOM_FOR_COPY, "max_replication_slots");
     cluster.start(2);
-    paste(&cluster, &wait_named(&cluster, rejoining::COPY_FAILS, "all replication slots are in use").await[0]);
+    paste(&cluster, &wait_named(&cluster, rejoining::COPY_FAILS, "all replication slots are in use")[0]);
     wait_calm(&cluster).await;
 }
 
@@ -305,11 +243,11 @@ async fn a_rewind_is_ok_only_if_its_rights_were_tried() {
     let mut cluster = cluster().await;
     super::doctor::wait_findings(&cluster, &[("rewind", "ok", "")]).await;
     run(&cluster, 0, &["REVOKE EXECUTE ON FUNCTION pg_read_binary_file(text) FROM rewinder"]).await;
-    wait_named_by(&cluster, &["doctor"], rejoining::REWIND_DENIED, "rewinder").await;
+    wait_named_by(&cluster, &["doctor"], rejoining::REWIND_DENIED, "rewinder");
     cluster.run_ctl(&["pause", "--wait"]);
     run(&cluster, 1, &["SELECT pg_promote()", "CREATE TABLE astray ()"]).await;
     cluster.run_ctl(&["resume"]);
-    let steps = wait_named(&cluster, rejoining::REWIND_FAILS, "permission denied for function").await;
+    let steps = wait_named(&cluster, rejoining::REWIND_FAILS, "permission denied for function");
     paste(&cluster, &steps[0]);
     assert!(steps[0].contains("restart the agent of n1"), "{steps:?}");
     cluster.terminate_agent(1, LONG);
@@ -332,11 +270,11 @@ async fn an_agent_that_cannot_start_and_the_loss_of_all_data_are_explained() {
     // On a member's host, the commands use that member's file.
     fs::remove_file(cluster.path("ctl.yml")).unwrap();
     std::os::unix::fs::symlink("n0.yml", cluster.path("ctl.yml")).unwrap();
-    wait_named_by(&cluster, &["check", "doctor", "explain"], members::AGENT_FAILS, "in use").await;
+    wait_named_by(&cluster, ASKING, members::AGENT_FAILS, "in use");
 
     fs::remove_dir_all(cluster.path("data-n0")).unwrap();
     cluster.start(0);
-    let steps = wait_named(&cluster, members::NO_DATA, "no running member has its data").await;
+    let steps = wait_named(&cluster, members::NO_DATA, "no running member has its data");
     assert!(steps.last().unwrap().contains("pgherdctl remove e2e"), "{steps:?}");
     cluster.run_ctl(&["remove", "e2e", "--yes"]);
     cluster.wait_leader(LONG, |leader| leader == 0).await;
@@ -360,23 +298,46 @@ async fn a_standby_cluster_is_advised_the_limit_of_its_primary() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_join_and_a_switchover_raise_nothing() {
     let mut cluster = cluster().await;
-    let assert_quiet = async |cluster: &Cluster| {
-        let raised =
-            Vec::from_iter(series(cluster).await.into_iter().filter(|it| it.0.starts_with("pgherd_condition{")));
-        let check = cluster.ctl(&["check"]);
-        assert!(raised.is_empty() && check.status.success(), "{raised:?} {}\n{}", stdout(&check), cluster.dump());
-    };
     cluster.start(2);
     let has_joined = async || {
-        assert_quiet(&cluster).await;
+        assert_quiet(&cluster);
         cluster.is_healthy().await
     };
     cluster.until("the join", LONG, has_joined).await;
-    let mut switchover = cluster.ctl_command(&["switchover", "--candidate", "n1", "--yes"]).spawn().unwrap();
-    while switchover.try_wait().unwrap().is_none() {
-        assert_quiet(&cluster).await;
-    }
-    assert!(switchover.wait().unwrap().success());
+    assert_quiet_during(&cluster, &["switchover", "--candidate", "n1", "--yes"]);
     wait_calm(&cluster).await;
-    assert!(!is_alerted(&cluster, leader::SEVERAL_PRIMARIES).await);
+    assert!(!is_alerted(&cluster, leader::SEVERAL_PRIMARIES));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn mistakes_in_the_file_of_a_member_are_named_until_they_are_corrected() {
+    let mut cluster = cluster().await;
+    let (good, port) = (fs::read_to_string(cluster.path("n1.yml")).unwrap(), cluster.members[1].api_port);
+    let reload = |cluster: &Cluster| cluster.signal_agent(1, "HUP");
+    cluster.reconfigure(1, |file| {
+        file["tags"]["nofailover"] = true.into();
+        file["restapi"]["listen"] = format!("0.0.0.0:{port}").into();
+        file["postgresql"]["connect_address"] = format!("127.0.0.1:{}", cluster.members[0].pg_port).into();
+        file["postgresql"]["pg_hba"] = json!(["local all all trust", "host all all all nonsense"]);
+    });
+    reload(&cluster);
+    wait_named_by(&cluster, &["doctor"], failover::NO_SUCCESSOR, "");
+    wait_named_by(&cluster, &["doctor"], access::API_OPEN, "n1");
+    wait_named_by(&cluster, &["doctor"], addresses::ADDRESS_UNUSABLE, "n1");
+    wait_named_by(&cluster, ASKING, settings::ACCESS_RULES_REJECTED, "nonsense");
+    cluster.write("n1.yml", &good);
+    reload(&cluster);
+    let is_safe = async || conditions(&cluster, "doctor").iter().all(|it| it["severity"] != "critical");
+    cluster.until("the end of the findings", LONG, is_safe).await;
+
+    let script = format!("#!/bin/sh\nuntil [ -e {} ]; do sleep 0.2; done\n", cluster.path("go").display());
+    let script = cluster.write_script("pre_promote", &script);
+    cluster.reconfigure(1, |file| file["postgresql"]["pre_promote"] = json!(script));
+    cluster.terminate_agent(1, LONG);
+    cluster.start(1);
+    wait_calm(&cluster).await;
+    cluster.terminate_agent(0, LONG);
+    wait_named(&cluster, leader::LEADER_IN_RECOVERY, "n1");
+    cluster.write("go", "");
+    write(&cluster).await.unwrap();
 }

@@ -7,11 +7,13 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::process::{Command, Stdio};
 use std::time::{Duration, SystemTime};
 
+use pgherd::ctl::conditions::damage::PAGES_DAMAGED;
 use serde_json::{Value, json};
 
 use crate::e2e::tls::{make_certificate, text};
 use crate::support::harness::{AgentKind, Cluster, Store, as_user, pg_bin, signal, stderr, stdout};
 use crate::support::wait::Wait;
+use crate::views::wait_named_by;
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -172,6 +174,7 @@ async fn damage_is_found(cluster: &mut Cluster) {
         ("wraparound", "warning", "1153 million transactions ago"),
     ];
     wait_findings(cluster, &expected).await;
+    wait_named_by(cluster, &["doctor"], PAGES_DAMAGED, "n0");
 }
 
 /// Runs `doctor` while etcd is suspended for 150 ms again and again.

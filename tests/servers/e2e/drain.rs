@@ -8,7 +8,6 @@ use serde_json::json;
 use tokio_postgres::{Client, NoTls};
 
 use crate::e2e::backup::count;
-use crate::e2e::conditions::wait_named_by;
 use crate::e2e::load_balancers::is_standby;
 use crate::e2e::pooler_chain::{PoolerChain, as_pooler_admin};
 use crate::support::harness::{AgentKind, Cluster, PASSWORD, Store, free_port, signal, stderr, stdout};
@@ -16,6 +15,7 @@ use crate::support::services::{Service, haproxy, haproxy_without};
 use crate::support::stores::DcsServer;
 use crate::support::wait::Wait;
 use crate::support::writer::{Writer, assert_nothing_lost};
+use crate::views::wait_named_by;
 use pgherd::ctl::conditions::addresses::BALANCER_LACKS_LEADER;
 
 const LONG: Duration = Duration::from_secs(60);
@@ -165,7 +165,7 @@ async fn a_member_that_haproxy_does_not_know_is_reported_and_is_no_candidate() {
     let refusal = cluster.ctl(&["switchover", "--yes"]);
     assert!(!refusal.status.success() && stderr(&refusal).contains("generate haproxy e2e"), "{refusal:?}");
     cluster.run_ctl(&["switchover", "--force"]);
-    wait_named_by(&cluster, &["check", "doctor", "explain"], BALANCER_LACKS_LEADER, &other).await;
+    wait_named_by(&cluster, &["check", "doctor", "explain"], BALANCER_LACKS_LEADER, &other);
     drop(outdated);
     let _haproxy = haproxy(&cluster, Path::new(HAPROXY));
     cluster.until("the end of the finding", LONG, async || !is_reported("doctor")).await;

@@ -6,10 +6,12 @@ use std::time::{Duration, Instant};
 
 use nix::sys::socket::{AddressFamily, Backlog, SockFlag, SockType, UnixAddr, bind, connect, listen, socket};
 use pgherd::agent::fencing::guard::previous::legacy_address;
+use pgherd::ctl::conditions::failover::GUARD_MISSING;
 use serde_json::json;
 
 use crate::e2e::doctor::wait_findings;
 use crate::support::harness::{AgentKind, Cluster, Store, set_limit, signal, stdout};
+use crate::views::wait_named_by;
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -122,6 +124,7 @@ async fn missing_guard_is_reported_everywhere_and_prevents_leading_if_required()
     cluster.until("the missing guard is reported", LONG, async || is_reported(0).await).await;
     let findings = [("guard", "critical", "without a guard: n0"), ("watchdog", "critical", "n0 cannot lead")];
     wait_findings(&cluster, &findings).await;
+    wait_named_by(&cluster, &["doctor"], GUARD_MISSING, "n0");
     cluster.wait_log(0, "the lease has no guard", LONG).await;
     cluster.wait_log(0, "this member does not lead", LONG).await;
     set_limit(cluster.agent(0), "nproc", None);

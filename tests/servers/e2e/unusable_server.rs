@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::e2e::conditions::wait_named;
 use crate::e2e::emergencies::wait_told;
 use crate::e2e::power_failure::suspend_sender;
 use crate::support::harness::{AgentKind, Cluster, PASSWORD, Store, is_running, set_limit, signal, stderr, stdout};
 use crate::support::small_disk::SmallDisk;
+use crate::views::wait_named;
 use pgherd::ctl::conditions::{disk::LEADER_DISK_FULL, leader::LEADER_REFUSES_CONNECTIONS};
 
 const OURS: [AgentKind; 2] = [AgentKind::Pgherd; 2];
@@ -84,7 +84,7 @@ async fn a_leader_whose_tables_cannot_grow_is_reported() {
         .unwrap();
     disk.fill();
     wait_told(&cluster, &["writes fail", "No space left on device ("]).await;
-    let steps = wait_named(&cluster, LEADER_DISK_FULL, "No space").await;
+    let steps = wait_named(&cluster, LEADER_DISK_FULL, "No space");
     assert!(steps[0].starts_with("free space on n0"), "{steps:?}");
     assert_eq!(cluster.ctl(&["list", "--check"]).status.code(), Some(1));
     disk.free();
@@ -282,7 +282,7 @@ async fn a_server_without_free_connections_keeps_leading() {
     cluster.until("more refusals", LONG, async || refusals() > before + 5).await;
     assert_eq!(cluster.count_in_log(leader, "Demoting self"), 0, "{}", cluster.dump());
     assert_eq!(cluster.get(leader, "/primary").await.map(|(code, _)| code), Some(200), "{}", cluster.dump());
-    wait_named(&cluster, LEADER_REFUSES_CONNECTIONS, "too many clients").await;
+    wait_named(&cluster, LEADER_REFUSES_CONNECTIONS, "too many clients");
     taken[0].batch_execute("CREATE TABLE still_works ()").await.unwrap();
     drop(taken);
     assert_eq!(cluster.settled_leader(LONG).await, leader);

@@ -4,6 +4,7 @@ use std::os::unix::fs::symlink;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
+use pgherd::ctl::conditions::leader::LEADER_UPGRADING;
 use serde_json::json;
 
 use crate::e2e::pgbench::Pgbench;
@@ -12,6 +13,7 @@ use crate::e2e::versions::programs;
 use crate::support::harness::{AgentKind, Cluster, PASSWORD, Store, stderr, stdout};
 use crate::support::wait::Wait;
 use crate::support::writer::{Writer, assert_nothing_lost, lost};
+use crate::views::wait_named;
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -215,12 +217,7 @@ async fn upgrade_behind_a_pooler(cluster: &Cluster, leader: usize, upgrade: &[&s
     command.env("PGUSER", "postgres").env("PGPASSWORD", PASSWORD).stdout(Stdio::piped()).stderr(Stdio::piped());
     hold(cluster, leader);
     let command = command.spawn().unwrap();
-    cluster
-        .until("an explanation that names the upgrade", LONG, async || {
-            let states = stdout(&cluster.ctl(&["explain", "e2e"]));
-            states.split_whitespace().collect::<Vec<_>>().join(" ").contains("accepts no writes while it is upgraded")
-        })
-        .await;
+    wait_named(cluster, LEADER_UPGRADING, "accepts no writes while it is upgraded");
     release(cluster);
     let output = command.wait_with_output().unwrap();
     let (out, err) = (stdout(&output), stderr(&output));

@@ -6,6 +6,7 @@
 mod applications;
 mod bucket;
 mod citus;
+mod conditions;
 mod fast_failover;
 mod faults;
 mod fleet;

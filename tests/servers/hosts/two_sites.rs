@@ -1,6 +1,7 @@
 //! Two sites with a round trip of 30 ms, and a client that writes to every host. `make test-sites` runs all cases with
 //! three hosts in each site, and prints their times.
 
+mod conditions;
 mod fixture;
 mod losses;
 mod switchovers;

@@ -1,20 +1,16 @@
 //! Mistakes of the operator that make a group useless although its leader runs.
 
-use super::fixture::{DATABASE, Groups, LIMIT, real_citus};
+use super::fixture::{DATABASE, Groups, real_citus};
 use crate::support::harness::AgentKind::Pgherd;
-
-async fn wait_for_outage(groups: &Groups, words: &str) {
-    let is_named = async || {
-        let (_, text) = groups.ctl("check -f json").await;
-        text.contains("GROUP_LOST") && text.contains(words)
-    };
-    groups.cluster.until(words, LIMIT, is_named).await;
-}
+use crate::views::{assert_quiet_during, wait_named, wait_quiet};
+use pgherd::ctl::conditions::citus::GROUP_LOST;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_old_extension_and_a_pool_at_a_standby_are_named() {
     let mut groups = Groups::new(&[(0, Pgherd), (1, Pgherd), (1, Pgherd)], &[DATABASE]);
     groups.start(0..3).await;
+    wait_quiet(&groups.cluster);
+    assert_quiet_during(&groups.cluster, &["switchover", "--group", "1", "--yes"]);
     for group in [1, 0] {
         let session = groups.session(group).await;
         if real_citus().is_none() {
@@ -24,7 +20,7 @@ async fn an_old_extension_and_a_pool_at_a_standby_are_named() {
         let present: String = present.unwrap().get(0);
         let change = "UPDATE pg_extension SET extversion = $1 WHERE extname = 'citus'";
         session.execute(change, &[&"11.0-1"]).await.unwrap();
-        wait_for_outage(&groups, &format!("group {group} runs Citus")).await;
+        wait_named(&groups.cluster, GROUP_LOST, &format!("group {group} runs Citus"));
         session.execute(change, &[&present]).await.unwrap();
         groups.wait_whole().await;
     }
@@ -32,7 +28,7 @@ async fn an_old_extension_and_a_pool_at_a_standby_are_named() {
     let entry = format!("nodeid, 'host={} port={}'", standby.address(), standby.pg_port);
     let row = "pg_dist_node WHERE groupid = 1 AND noderole = 'primary'";
     groups.run(&format!("INSERT INTO pg_dist_poolinfo SELECT {entry} FROM {row}")).await;
-    wait_for_outage(&groups, "pg_dist_poolinfo").await;
+    wait_named(&groups.cluster, GROUP_LOST, "pg_dist_poolinfo");
     groups.run("DELETE FROM pg_dist_poolinfo").await;
     groups.wait_whole().await;
 }

@@ -1,8 +1,8 @@
 //! Commands that are killed, and a cluster that is lost.
 
 use super::{LONG, Move, ORDERS, shell, text};
-use crate::e2e::conditions::wait_named;
 use crate::support::services::Service;
+use crate::views::wait_named;
 use pgherd::ctl::conditions::logical::LINK_CLOSED;
 
 /// Keeps the commit that decides from ending.
@@ -24,7 +24,7 @@ async fn a_cutover_is_undone_before_its_decision_and_completed_after_it() {
     it.old.sql("INSERT INTO orders DEFAULT VALUES");
     it.link("cutover shop --yes --then 'sh -c \"kill -9 $PPID\"'; exit $?", 137, &[]);
     it.new.with("user=app").sql("INSERT INTO orders DEFAULT VALUES");
-    wait_named(&it.cluster, LINK_CLOSED, "database shop").await;
+    wait_named(&it.cluster, LINK_CLOSED, "database shop");
     it.link("list", 1, &["cut_over", "pgherdctl link cutover demo shop"]);
     it.link("drop shop --yes", 1, &["is not complete"]);
     it.link(

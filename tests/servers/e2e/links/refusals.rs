@@ -1,8 +1,8 @@
 //! Each refusal and each trap names its object, and its advice works.
 
 use super::{LONG, Move, OLD, ORDERS, advised, shell, text};
-use crate::e2e::conditions::wait_named;
 use crate::support::services::Service;
+use crate::views::wait_named;
 use pgherd::ctl::conditions::logical::SUBSCRIPTION_FAILS;
 
 /// Objects of the source, and what `link create` says about them.
@@ -175,7 +175,7 @@ async fn a_copy_that_fails_can_be_completed_or_dropped() {
     );
     let Some(it) = Move::start(17, 1, "SUPERUSER", &objects).await else { return };
     it.link("create shop SOURCE --yes", 9, &["fails to copy public.old"]);
-    wait_named(&it.cluster, SUBSCRIPTION_FAILS, "violates check constraint").await;
+    wait_named(&it.cluster, SUBSCRIPTION_FAILS, "violates check constraint");
     it.link("cutover shop --yes", 1, &["pgherdctl link create demo shop"]);
     it.link("drop shop --yes", 0, &["lacks some rows"]);
     [&it.old, &it.new].into_iter().for_each(super::Database::assert_no_link);

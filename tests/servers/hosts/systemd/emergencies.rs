@@ -52,6 +52,7 @@ const FILL_20_SEGMENTS: &str =
 const BAR: &str = "printf 'tags:\\n  nofailover: true\\n' >>/etc/pgherd/demo.yml";
 const UNBAR: &str = "sed -i '/^tags:/,$d' /etc/pgherd/demo.yml";
 const END_CLIENTS: &str = "pkill -x sleep";
+const MAKE_SPACE: &str = "install -d -o postgres /srv/space";
 const UNDO: &str = "pgherdctl edit-config demo --undo";
 
 #[rustfmt::skip]
@@ -227,6 +228,18 @@ const EMERGENCIES: &[(&str, &[Act])] = &[
         On(0, "pgherdctl edit-config -y -p synchronous_commit=off; pgherdctl forecast | grep synchronous_commit"),
         Follow("doctor", "wait for no standby", "pgherdctl edit-config"),
         On(1, "sql 'SHOW synchronous_commit' | grep -x on"),
+    ]),
+    ("the application's role may not log in, after the agent was restarted", &[
+        On(0, "pgherdctl pause --wait; systemctl restart pgherd@demo; pgherdctl resume --wait"),
+        On(0, "sql \"CREATE ROLE barred PASSWORD 'x'\""),
+        On(0, "systemd-run -u client -E PGPASSWORD=x sh -c 'until psql -h localhost postgres barred; do sleep 1; done'"),
+        Follow("explain", "is not permitted to log in", "pgherdctl psql"),
+        On(0, "journalctl -u pgherd@demo | grep 'FATAL:  role'; while systemctl is-active client; do sleep 1; done"),
+    ]),
+    ("a replica lacks the directory of a tablespace", &[
+        On(0, MAKE_SPACE), On(2, MAKE_SPACE), On(0, "sql \"CREATE TABLESPACE space LOCATION '/srv/space'\""),
+        On(0, "until pgherdctl explain | grep 'next: create that directory on host2'; do sleep 1; done"),
+        On(1, MAKE_SPACE), On(0, "sql 'DROP TABLESPACE space'"),
     ]),
     ("all transactions are read-only", &[
         On(0, "pgherdctl edit-config -y -p default_transaction_read_only=on"),

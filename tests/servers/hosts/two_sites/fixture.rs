@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
+use crate::hosts::conditions::OnHosts;
 use crate::hosts::lab::{self, CLUSTER, Lab, name, text};
 use crate::support::harness::pg_bin;
 use crate::support::long_line::LongLine;
@@ -63,6 +64,10 @@ pub fn with_sites(size: usize, has_backups: bool, test: impl FnOnce(&mut Sites<'
 impl Sites<'_> {
     pub fn hosts(&self, site: usize) -> Range<usize> {
         site * HOSTS..site * HOSTS + self.size
+    }
+
+    pub fn views(&self, site: usize) -> OnHosts<'_> {
+        OnHosts(self.lab, self.hosts(site))
     }
 
     /// A host of the site that runs.

@@ -1,11 +1,13 @@
 //! The other commands in a cluster with two sites.
 
+use pgherd::ctl::conditions::two_sites::SITE_DISOWNED;
 use std::time::{Duration, Instant};
 
 use super::fixture::{EAST, Sites, WEST, with_sites};
 use crate::hosts::lab::text;
 use crate::support::network::{address, shell};
 use crate::support::writer::Writer;
+use crate::views::wait_named;
 
 const PAUSE: Duration = Duration::from_millis(300);
 
@@ -135,9 +137,8 @@ fn no_takeover_follows_an_interrupt_or_the_removal_of_the_site() {
         sites.until("end of the silence that a takeover needs", PAUSE, is_due);
         sites.succeeds(EAST, &["forget", "--site", "west", "--yes"]);
         sites.line.cut(false);
-        for command in [&["list"][..], &["check"], &["explain"], &take_over] {
-            sites.wait_for_text(WEST, command, "has removed site west");
-        }
+        wait_named(&sites.views(WEST), SITE_DISOWNED, "has removed site west");
+        sites.wait_for_text(WEST, &take_over, "has removed site west");
         sites.assert_no_writes(WEST, began);
     });
 }
