@@ -728,7 +728,7 @@ groups:
     for: 30s
     labels: {code: CLIENTS_FAIL}
     annotations:
-      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The primary keeps refusing the logins or writes of applications, and commits no other write."
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: A server keeps refusing the logins or writes of applications, and no other write is committed."
       runbook: pgherdctl runbook connections-refused
       runbook_url: file:///usr/share/doc/pgherd/book/runbooks/connections-refused.html
   - alert: PgherdCondition
@@ -736,7 +736,7 @@ groups:
     for: 5m
     labels: {code: SOME_CLIENTS_FAIL}
     annotations:
-      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The primary keeps refusing some applications, or all writes fail because of their statements or data."
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: A server keeps refusing some applications, or all writes fail because of their statements or data."
       runbook: pgherdctl runbook connections-refused
       runbook_url: file:///usr/share/doc/pgherd/book/runbooks/connections-refused.html
   - alert: PgherdCondition

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use crate::conditions::vacancy::Vacancy;
 use crate::conditions::{
-    Condition, Facts, Health, Impact, clients, commits, leader, maintenance, members, replication, writes,
+    Condition, Facts, Health, Impact, clients, commits, dcs, leader, maintenance, members, replication, writes,
 };
 use crate::documents::{ChanceWord, Explanation, MemberChance, RequirementWord, Severity};
 use crate::view::{
@@ -292,6 +292,9 @@ impl Explainer<'_> {
 
     fn no_leader(&self, explanation: &mut Explanation) {
         explanation.answer = Vacancy::of(self.survey).text(&self.survey.cluster);
+        if self.health.all().any(|condition| condition.kind == dcs::DCS_REFUSES_WRITES) {
+            explanation.answer = Vacancy::Stuck.text(&self.survey.cluster);
+        }
         // Without a leader, it goes without saying that nothing is replicated.
         let obvious = [
             leader::NO_LEADER,

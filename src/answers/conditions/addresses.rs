@@ -1,7 +1,7 @@
 //! Whether the members and the load balancers find each member.
 
 use super::facts::Facts;
-use super::found::Found;
+use super::found::{Condition, Found};
 use super::kind::{Kind, kinds};
 use super::replication::REPLICA_NOT_STREAMING;
 use crate::answers::{all_of, balancers};
@@ -61,13 +61,21 @@ fn published(facts: &Facts<'_>, part: &Part, found: &mut Found) {
     if let Some((from, causes)) = failed.collect::<Option<(Vec<&str>, Vec<&str>)>>()
         && let Some(cause) = causes.first()
     {
-        unreached(facts, LEADER_UNREACHED, &primary.name, &from, cause, found);
+        // Each member has already tried twice.
+        unreached(facts, LEADER_UNREACHED, &primary.name, &from, cause, found).may_pass = false;
     }
 }
 
-fn unreached(facts: &Facts<'_>, kind: &'static Kind, name: &str, from: &[&str], cause: &str, found: &mut Found) {
+fn unreached<'a>(
+    facts: &Facts<'_>,
+    kind: &'static Kind,
+    name: &str,
+    from: &[&str],
+    cause: &str,
+    found: &'a mut Found,
+) -> &'a mut Condition {
     let text = format!("PostgreSQL of {name} is not reached from {} ({cause})", all_of(from));
-    found.raise(kind, text).on(name).steps(reach_steps(facts.at(name), name));
+    found.raise(kind, text).on(name).steps(reach_steps(facts.at(name), name))
 }
 
 /// What helps if the server of a member is not reached.

@@ -4,6 +4,7 @@ use super::disk::{DISK_LOW, LEADER_DISK_FULL};
 use super::facts::{Facts, some};
 use super::found::Found;
 use super::kind::{Kind, kinds};
+use super::repairs::of_archive_error;
 use crate::view::{Part, Row, ShownRole, Topic, span};
 use pgherd_cluster::Archiving;
 use pgherd_cluster::symptoms::FailingStep;
@@ -81,6 +82,7 @@ fn archive(facts: &Facts<'_>, row: &Row, archiving: &Archiving, found: &mut Foun
         let detail = some(error.into_iter().chain(full.as_deref())).map(|parts| parts.join("; "));
         let text = format!("archiving is behind: WAL segments that wait on {name}: {}", archiving.ready_segments);
         let condition = found.raise(ARCHIVE_BEHIND, text).on(name).detail(detail).critical_if(left.is_some());
+        condition.steps(error.and_then(|error| of_archive_error(name, error)));
         condition.next(facts.view.log_step(name).remark("says why archiving fails; it goes on when its error is gone"));
     } else if let Some(timeline) = archiving.foreign_timeline {
         let text = format!("another server has put timeline {timeline} into the WAL archive of {name}");

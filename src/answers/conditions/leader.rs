@@ -1,7 +1,7 @@
 //! Whether exactly one member leads, with a server that runs as a primary.
 
 use super::citus::GROUP_LOST;
-use super::clients::OF_CLIENTS;
+use super::clients::{OF_CLIENTS, logged_error};
 use super::commits::NO_SYNC_STANDBY;
 use super::facts::Facts;
 use super::failover::NO_SUCCESSOR;
@@ -100,7 +100,11 @@ fn member(facts: &Facts<'_>, part: &Part, row: &Row, found: &mut Found) {
     }
     if let Some(why) = row.report.turns_away.as_deref().filter(|_| row.role.is_leader()) {
         let condition = found.raise(LEADER_REFUSES_CONNECTIONS, format!("{name} refuses connections")).on(name);
-        condition.because(Some(why)).steps(repairs(facts, part, row, Some(why))).see(repairs::runbook(row));
+        // The log has the cause of a connection that the server has only closed.
+        let error = logged_error(row).unwrap_or(why);
+        condition.because(Some(why)).steps(repairs(facts, part, row, Some(error))).see(repairs::runbook(row));
+        let has_standby = part.rows.iter().any(|other| other.name != name && other.serves());
+        condition.steps(has_standby.then(|| target.ctl("switchover", &[]).remark("ends all sessions")));
     }
 }
 

@@ -51,7 +51,7 @@ kinds! {
 pub(super) fn find(facts: &Facts<'_>, found: &mut Found) {
     let view = facts.view;
     if let Some((name, error)) = &view.own_agent_error {
-        let condition = found.raise(AGENT_FAILS, format!("the agent of {name} has ended")).on(name);
+        let condition = found.raise(AGENT_FAILS, format!("the agent of this host ({name}) has ended")).on(name);
         condition.because(Some(error)).next(match view.unit() {
             Some(unit) => Step::run(&["systemctl", "restart", &unit]).lead("correct that; then"),
             None => Step::say("correct that, and start the agent"),

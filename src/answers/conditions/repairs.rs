@@ -61,6 +61,11 @@ fn of_error(facts: &Facts<'_>, part: &Part, row: &Row, error: &str) -> Option<St
     } else if has("could not open shared memory segment") {
         let restart = target.ctl("restart", &[name, "--scheduled", "now"]);
         restart.remark("its files in /dev/shm were removed, as systemd does with RemoveIPC=yes")
+    } else if has("out of shared memory") {
+        Step::say("the table of locks is full: end the session with the most locks, or raise max_locks_per_transaction")
+    } else if error == "the database system is shutting down" {
+        let restart = target.ctl("restart", &[name, "--scheduled", "now"]);
+        restart.remark("SIGTERM or `pg_ctl stop -m smart` has begun a shutdown that waits for all sessions")
     } else if has("could not fork") || has("Resource temporarily unavailable") || has("SSL negotiation: E") {
         // Only a failed fork lets the server answer the request for TLS with an error.
         Step::say(format!("on {name}: free memory, or allow more processes (TasksMax, LimitNPROC)"))
@@ -110,22 +115,31 @@ fn of_error(facts: &Facts<'_>, part: &Part, row: &Row, error: &str) -> Option<St
     })
 }
 
+/// What ends an error of pgBackRest or another `archive_command` on this member.
+pub(super) fn of_archive_error(member: &str, error: &str) -> Option<Step> {
+    let (_, stanza) = error.split_once("stop file exists for ")?;
+    let stanza = stanza.strip_prefix("stanza ").and_then(|it| it.split(' ').next()).map(|it| format!("--stanza={it}"));
+    let start = ["pgbackrest", "--config=DATA_DIR.pgbackrest/pgbackrest.conf"].into_iter().chain(stanza.as_deref());
+    Some(Step::run(&Vec::from_iter(start.chain(["start"]))).on(member).remark("as the user of PostgreSQL"))
+}
+
 /// The first name in double quotes.
 fn quoted(error: &str) -> Option<&str> {
     error.split('"').nth(1)
 }
 
-/// What ends an error that the clients of this primary get. `role`: the error is a refusal of its login. A client
+/// What ends an error that the clients of this member get. `role`: the error is a refusal of its login. A client
 /// chooses some names in these messages, so the beginning of a message decides.
 pub(super) fn of_client_error(facts: &Facts<'_>, part: &Part, row: &Row, error: &str, role: Option<&str>) -> Vec<Step> {
     let (name, target) = (row.name.as_str(), facts.view.target(part));
+    let leader = part.leader.as_deref().unwrap_or(name);
     let begins = |starts: &[&str]| starts.iter().any(|start| error.starts_with(start));
     let object = sql_name(role.or(quoted(error)).unwrap_or_default());
     let alter = |kind: &str, change: &str| {
-        target.sql_on(name, &[&format!("ALTER {kind} {object} {change}")]).lead("unless that is intended")
+        target.sql_on(leader, &[&format!("ALTER {kind} {object} {change}")]).lead("unless that is intended")
     };
     let settings =
-        || target.sql_on(name, &[r"\drds"]).remark("shows the settings of roles and databases; RESET it there");
+        || target.sql_on(leader, &[r"\drds"]).remark("shows the settings of roles and databases; RESET it there");
     let step = if begins(&["no pg_hba.conf", "pg_hba.conf"]) {
         access_rules(facts, part)
     } else if begins(&["too many connections for role"]) {
@@ -135,12 +149,12 @@ pub(super) fn of_client_error(facts: &Facts<'_>, part: &Part, row: &Row, error: 
         alter("DATABASE", "CONNECTION LIMIT -1").lead("only if no link has closed it (`link list`)")
     } else if begins(&["role "]) {
         alter("ROLE", "LOGIN")
+    } else if begins(&[WRONG_PASSWORD]) && error.ends_with("expired password") {
+        alter("ROLE", "VALID UNTIL $$infinity$$")
     } else if begins(&[WRONG_PASSWORD]) {
-        let renew = alter("ROLE", "VALID UNTIL $$infinity$$").lead("if the role has expired");
-        return vec![
-            renew,
-            Step::say("give the application the role's password, in the form that pg_hba.conf demands"),
-        ];
+        let set =
+            target.sql_on(leader, &["SET password_encryption = $$scram-sha-256$$", &format!(r"\password {object}")]);
+        set.lead("if the application has the right password, give it to the role")
     } else if role.is_some() {
         return Vec::new();
     } else if begins(&["database \""]) {
@@ -159,11 +173,9 @@ pub(super) fn of_client_error(facts: &Facts<'_>, part: &Part, row: &Row, error: 
         Step::say("REINDEX that index")
     } else if begins(&["could not accept SSL"]) {
         Step::say(format!("give {name} a valid certificate, or the clients the certificate of its authority"))
-    } else if begins(&["out of shared memory"]) {
-        Step::say("end the transaction with the most rows in pg_locks, or raise max_locks_per_transaction")
-    } else if begins(&["could not ", "out of memory", "invalid page", "unexpected data"]) {
+    } else if begins(&["could not ", "out of ", "invalid page", "unexpected data"]) || error.contains(" failed: ") {
         let leave = target.ctl("switchover", &[]).remark(format!("if only {name} has this fault"));
-        return of_error(facts, part, row, error).into_iter().chain([leave]).collect();
+        return of_error(facts, part, row, error).into_iter().chain((name == leader).then_some(leave)).collect();
     } else {
         return Vec::new();
     };

@@ -1,5 +1,6 @@
 //! Whether the standbys whose servers run receive and replay the leader's WAL.
 
+use super::clients::{CLIENTS_FAIL, SOME_CLIENTS_FAIL};
 use super::commits::{COMMITS_WAIT, NO_SYNC_STANDBY};
 use super::facts::Facts;
 use super::failover::{FEW_SYNC_CANDIDATES, NO_SUCCESSOR};
@@ -26,7 +27,7 @@ kinds! {
     REPLICA_REFUSES_CONNECTIONS = FAULT
         .see(Runbook::ConnectionsRefused)
         .alert("PgherdRefusesConnections")
-        .explains_own(&[REPLICA_NOT_STREAMING]);
+        .explains_own(&[REPLICA_NOT_STREAMING, CLIENTS_FAIL, SOME_CLIENTS_FAIL]);
     /// The cluster has replicas, and none of them replicates.
     NO_REPLICA = Kind::fault("replication").critical().may_pass().alert("PgherdNoFailover");
     /// A replica lags by more than `maximum_lag_on_failover`, or than the limit of `check`.

@@ -38,7 +38,9 @@ pub(super) fn find(facts: &Facts<'_>, found: &mut Found) {
             continue;
         };
         for obstacle in obstacles {
-            raise(facts, part, &row.name, obstacle, found).map(|condition| condition.on(&row.name));
+            if let Some(condition) = raise(facts, part, &row.name, obstacle, found) {
+                condition.on(&row.name);
+            }
         }
     }
 }

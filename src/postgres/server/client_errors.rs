@@ -1,4 +1,4 @@
-//! Finds in the primary's log the error that applications keep getting for their logins or writes. The agent has
+//! Finds in the server's log the error that applications keep getting for their logins or writes. The agent has
 //! neither their passwords nor their statements, so it cannot try these itself. Pure.
 //!
 //! The result is published without a login. So it quotes only messages that contain nothing but names.
@@ -51,6 +51,18 @@ const OF_SERVER: [&str; 29] = [
     "unexpected data beyond EOF",
 ];
 
+/// How the messages end with which the server or its operating system prevents a session, whatever call has failed.
+const OF_SESSION: [&str; 8] = [
+    " is not currently accepting connections",
+    ": Cannot allocate memory",
+    ": Input/output error",
+    ": No space left on device",
+    ": Read-only file system",
+    ": Resource temporarily unavailable",
+    ": Too many open files",
+    ": Too many open files in system",
+];
+
 /// How the messages begin that a healthy application may get, and that contain no data.
 const OF_STATEMENT: [&str; 12] = [
     "canceling statement due to ",
@@ -67,9 +79,14 @@ const OF_STATEMENT: [&str; 12] = [
     "value too long for type ",
 ];
 
+/// How the details of a failed login end that name a fault of the role. The client is not told those.
+const OF_PASSWORD: [&str; 3] =
+    ["has an expired password", "has no password assigned", "does not have a valid SCRAM secret"];
+
 /// A login or a write that has failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Failure {
+    pub(super) is_of_login: bool,
     /// The application's own statement or data are not the cause.
     is_of_server: bool,
     /// `None`: the message may contain data.
@@ -86,10 +103,17 @@ pub(super) fn failures(news: &str) -> Vec<Failure> {
             "ERROR" => error = Some(line.message),
             "STATEMENT" => found.extend(error.take().filter(|_| is_write(line.message)).map(of_write)),
             "FATAL" | "LOG" => found.extend(of_login(&line)),
+            "DETAIL" => found.last_mut().into_iter().for_each(|failure| add_detail(failure, line.message)),
             _ => {}
         }
     }
     found
+}
+
+fn add_detail(failure: &mut Failure, detail: &str) {
+    let Failure { message: Some(message), role: Some(role), .. } = failure else { return };
+    let fault = OF_PASSWORD.iter().find(|fault| detail == format!("User \"{role}\" {fault}."));
+    message.extend(fault.map(|fault| format!(", which {fault}")));
 }
 
 fn begins(message: &str, starts: &[&str]) -> bool {
@@ -109,11 +133,13 @@ fn of_write(message: &str) -> Failure {
         is_of_server,
         message: (is_of_server || begins(message, &OF_STATEMENT)).then(|| message.to_owned()),
         role: None,
+        is_of_login: false,
     }
 }
 
 fn of_login(&LogLine { level, message, .. }: &LogLine<'_>) -> Option<Failure> {
     let failure = |role: Option<&str>| Failure {
+        is_of_login: true,
         is_of_server: true,
         message: Some(message.to_owned()),
         role: role.map(str::to_owned),
@@ -126,8 +152,7 @@ fn of_login(&LogLine { level, message, .. }: &LogLine<'_>) -> Option<Failure> {
         let (_, rest) = message.split_once("user \"").or_else(|| message.split_once("role \""))?;
         Some(failure(rest.split('"').next()))
     } else {
-        (begins(message, &OF_SERVER) || message.ends_with("is not currently accepting connections"))
-            .then(|| failure(None))
+        (begins(message, &OF_SERVER) || OF_SESSION.iter().any(|end| message.ends_with(end))).then(|| failure(None))
     }
 }
 
@@ -197,6 +222,7 @@ mod tests {
             (r#"FATAL:  no pg_hba.conf entry for host "::1", user "app", database "d""#, of_app.clone()),
             (r#"FATAL:  LDAP authentication failed for user "app""#, of_app.clone()),
             (r#"FATAL:  too many connections for role "app""#, of_app),
+            ("FATAL:  epoll_create1 failed: Too many open files", outage.clone()),
             ("LOG:  could not fork new process for connection: Cannot allocate memory", outage.clone()),
             ("ERROR:  permission denied for table t\nSTATEMENT:  begin;insert into t values ('secret')", outage),
             (

@@ -100,6 +100,8 @@ pub(super) struct ServerFacts {
     pub(super) is_start_failing: bool,
     /// The copy of the server's output, if that passes a relay.
     pub(super) output: Option<Arc<RelayedOutput>>,
+    /// The error with which the server keeps refusing logins as a standby.
+    pub(super) refused_logins: Option<WriteObstacle>,
     /// A probe has found the server running as a primary.
     pub(super) is_primary: bool,
     pub(super) write_obstacles: Option<Vec<WriteObstacle>>,
@@ -138,7 +140,7 @@ impl ServerFacts {
         (self.standby_timeline, self.timeline, self.replayed) = (None, None, None);
         self.must_reload = false;
         (self.is_primary, self.write_obstacles, self.link_faults) = (false, None, Vec::new());
-        (self.new_connection_failure, self.clone_failure) = (None, None);
+        (self.new_connection_failure, self.clone_failure, self.refused_logins) = (None, None, None);
     }
 }
 

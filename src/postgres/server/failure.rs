@@ -71,7 +71,7 @@ pub(super) fn noted(inner: &ServerInner, error: PgError) -> PgError {
 pub(super) fn find(inner: &Arc<ServerInner>, own_error: Option<String>) {
     let is_start = inner.installation.state().0 == PostgresState::StartFailed;
     inner.known.lock().is_start_failing = is_start;
-    let output = inner.known.lock().output.take();
+    let output = inner.known.lock().output.clone();
     let inner = Arc::clone(inner);
     spawn::task(async move {
         sleep(DELAY).await;

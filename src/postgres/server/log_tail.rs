@@ -12,6 +12,9 @@ use crate::processes::process::Postmaster;
 use crate::processes::relay::{KeptLines, RelayedOutput, last_lines};
 use pgherd_io::spawn;
 
+/// The agent's error output, which the server or its relay inherits.
+const OWN_OUTPUT: &str = "/proc/self/fd/2";
+
 /// A start that fails says why within this many lines.
 const START_LINES: u16 = 500;
 
@@ -21,7 +24,7 @@ const MAX_COPY_BYTES: u64 = 1 << 20;
 /// Starts the relay for the next postmaster, and returns its stream. `None`: the server writes directly.
 pub(super) async fn relay_for_start(inner: &ServerInner) -> Option<Stdio> {
     // In a file, the first errors of a start have no mark that tells them from the agent's lines.
-    let kept = match Path::new("/proc/self/fd/2").is_file() {
+    let kept = match Path::new(OWN_OUTPUT).is_file() {
         true => inner.known.lock().is_start_failing.then_some(KeptLines::First(START_LINES))?,
         false => KeptLines::All,
     };
@@ -51,13 +54,14 @@ impl Log {
 
     fn open(&self) -> Option<File> {
         let current = fs::read_to_string(self.data_dir.join("current_logfiles")).unwrap_or_default();
-        let path = match current.lines().find_map(|line| line.strip_prefix("stderr ")) {
-            Some(name) => self.data_dir.join(name),
-            None if self.copy.is_some() => PathBuf::from("/proc/self/fd/2"),
-            None => PathBuf::from(format!("/proc/{}/fd/2", self.postmaster.pid)),
-        };
+        let collected = current.lines().find_map(|line| Some(self.data_dir.join(line.strip_prefix("stderr ")?)));
+        let direct = PathBuf::from(format!("/proc/{}/fd/2", self.postmaster.pid));
+        let relayed = self.copy.as_ref().map(|_| PathBuf::from(OWN_OUTPUT));
         // A reader of a pipe would take lines away from the log.
-        if path.is_file() { File::open(path).ok() } else { self.copy.as_ref()?.file().try_clone().ok() }
+        match [collected, Some(direct), relayed].into_iter().flatten().find(|path| path.is_file()) {
+            Some(path) => File::open(path).ok(),
+            None => self.copy.as_ref()?.file().try_clone().ok(),
+        }
     }
 }
 

@@ -60,6 +60,10 @@ pub(super) struct DataDirFacts {
 }
 
 impl DataDirFacts {
+    fn is_stopping(&self) -> bool {
+        self.pid_file.as_ref().is_some_and(|file| file.status.as_deref() == Some("stopping"))
+    }
+
     /// Whether the server is a standby, and is not being promoted.
     pub(super) fn is_standby(&self) -> bool {
         self.is_recovery_configured && !self.is_promotion_requested
@@ -128,6 +132,10 @@ pub(super) async fn probe(inner: &Arc<ServerInner>, ask: &Probe) -> InstanceStat
         matches!(new_failure, Some(ConnectionFailure::StorageFailure(_) | ConnectionFailure::NoResponse(_)));
     found.turns_away = match &answer {
         Some(Err(ConnectionFailure::Refused(why))) => Some(why.clone()),
+        // A smart shutdown serves the agent's open session, and waits for its end.
+        Some(Ok(_)) if files.is_stopping() && !inner.is_job_running() => {
+            Some("the database system is shutting down".to_owned())
+        }
         _ => new_failure.map(|failure| failure.message().to_owned()),
     };
     found.is_restarting_backends =
@@ -196,6 +204,8 @@ fn add_symptoms(inner: &ServerInner, ask: &Probe, postmaster: Option<Postmaster>
     if known.is_primary {
         found.write_obstacles.clone_from(&known.write_obstacles);
         found.link_faults.clone_from(&known.link_faults);
+    } else {
+        found.write_obstacles = known.refused_logins.clone().map(|refusal| vec![refusal]);
     }
     found.size_bytes = known.size_bytes.filter(|_| known.is_primary || known.is_standby_leader == Some(true));
 }

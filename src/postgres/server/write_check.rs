@@ -1,5 +1,6 @@
 //! Checks in the background what would keep an ordinary role from writing on this primary. The check only reads, so it
-//! writes no WAL and takes no transaction ID. It asks the lock manager only while an old statement waits.
+//! writes no WAL and takes no transaction ID. It asks the lock manager only while an old statement waits. Its
+//! loop also follows the server's log in every role, for the errors of clients and for crashes.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -11,6 +12,7 @@ use postgres_protocol::escape::escape_literal;
 use serde::Deserialize;
 use tokio::time::{Instant, timeout};
 
+use pgherd_cluster::PostgresState;
 use pgherd_cluster::symptoms::{ConnectionLimit, FailingStep, ReadOnlyOrigin, WriteObstacle};
 
 use super::ServerInner;
@@ -78,7 +80,7 @@ impl WriteFacts {
     }
 }
 
-/// What one check of a primary leaves for the next.
+/// What one check leaves for the next.
 #[derive(Default)]
 struct Earlier {
     obstacles: Vec<WriteObstacle>,
@@ -99,7 +101,13 @@ pub(super) async fn watch(inner: Arc<ServerInner>) {
             // A standby rightly refuses writes.
             (earlier, news) = Default::default();
         }
-        let Some(primary) = inner.running_primary() else { continue };
+        let Some(primary) = inner.running_primary() else {
+            let refusal = refused_logins(&inner, &news, &mut earlier).await;
+            if std::mem::replace(&mut inner.known.lock().refused_logins, refusal.clone()) != refusal {
+                inner.events.notify_one();
+            }
+            continue;
+        };
         let seen = look(&inner, &news, &mut earlier).await;
         earlier.failures = if seen.is_ok() { 0 } else { MAX_FAILURES.min(earlier.failures + 1) };
         if (1..MAX_FAILURES).contains(&earlier.failures) || inner.running_primary() != Some(primary) {
@@ -125,17 +133,39 @@ async fn look(inner: &ServerInner, news: &str, earlier: &mut Earlier) -> Result<
         facts.of_server = Some(inner.read_json(IN_FILES).await?);
     }
     let locked = if facts.has_waiters { inner.read_json(include_str!("lock_holders.sql")).await? } else { Vec::new() };
-    let first_xid = earlier.next_xid.replace(facts.next_xid).unwrap_or(facts.next_xid);
-    let mut failures = client_errors::failures(news);
+    let failing = lasting(inner, client_errors::failures(news), facts.next_xid, earlier).await?;
+    let own_file = inner.installation.config_file();
+    let mut found = [facts.obstacles(&std::path::absolute(&own_file).unwrap_or(own_file)), locked].concat();
+    found.extend(failing);
+    Ok(found)
+}
+
+/// The error with which a standby keeps refusing logins. libpq gives up at the first host of its list that refuses it,
+/// so the primary may never see such a client. Without refusals in the log, this sends no query.
+async fn refused_logins(inner: &ServerInner, news: &str, earlier: &mut Earlier) -> Option<WriteObstacle> {
+    let failures = Vec::from_iter(client_errors::failures(news).into_iter().filter(|failure| failure.is_of_login));
+    if (failures.is_empty() && earlier.streak.is_none()) || inner.installation.state().0 != PostgresState::Running {
+        *earlier = Earlier::default();
+        return None;
+    }
+    let next_xid = inner.read_json("SELECT to_json(txid_snapshot_xmax(txid_current_snapshot()))").await.ok()?;
+    lasting(inner, failures, next_xid, earlier).await.ok()?
+}
+
+/// Adds the failures since the last check to the earlier ones, and returns the error that has lasted.
+async fn lasting(
+    inner: &ServerInner,
+    mut failures: Vec<Failure>,
+    next_xid: u64,
+    earlier: &mut Earlier,
+) -> Result<Option<WriteObstacle>, ConnectionFailure> {
+    let first_xid = earlier.next_xid.replace(next_xid).unwrap_or(next_xid);
     if !failures.is_empty() || earlier.streak.is_some() {
-        let (has_commits, shut_out) = outcomes(inner, first_xid..facts.next_xid, &failures).await?;
+        let (has_commits, shut_out) = outcomes(inner, first_xid..next_xid, &failures).await?;
         failures.retain(|failure| failure.role.as_ref().is_none_or(|role| shut_out.contains(role)));
         earlier.streak = Streak::after(earlier.streak.take(), &failures, has_commits);
     }
-    let own_file = inner.installation.config_file();
-    let mut found = [facts.obstacles(&std::path::absolute(&own_file).unwrap_or(own_file)), locked].concat();
-    found.extend(earlier.streak.as_ref().and_then(Streak::obstacle));
-    Ok(found)
+    Ok(earlier.streak.as_ref().and_then(Streak::obstacle))
 }
 
 /// Returns whether one of these transactions has committed, and those roles of the failures that belong to

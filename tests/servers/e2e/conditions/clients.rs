@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use pgherd::ctl::conditions::clients::{CLIENTS_FAIL, SOME_CLIENTS_FAIL};
-use pgherd::ctl::conditions::{members, rejoining, writes};
+use pgherd::ctl::conditions::{leader, members, rejoining, writes};
 use tokio_postgres::NoTls;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -11,9 +11,9 @@ use super::{LONG, cluster, run, wait_calm, write};
 use crate::support::harness::{Cluster, PASSWORD, set_limit, signal};
 use crate::views::{assert_quiet, paste, wait_named};
 
-/// A client that connects to the first member for each statement.
-fn client(cluster: &Cluster, role: &str, statement: &'static str) -> AbortOnDropHandle<()> {
-    let dsn = format!("{} user={role} password=app dbname=shop", cluster.dsn(0));
+/// A client that connects to a member for each statement.
+fn client(cluster: &Cluster, member: usize, role: &str, statement: &'static str) -> AbortOnDropHandle<()> {
+    let dsn = format!("{} user={role} password=app dbname=shop", cluster.dsn(member));
     AbortOnDropHandle::new(tokio::spawn(async move {
         loop {
             if let Ok((session, connection)) = tokio_postgres::connect(&dsn, NoTls).await {
@@ -30,17 +30,22 @@ async fn the_error_that_an_application_keeps_getting_is_in_every_view() {
     let cluster = cluster().await;
     // Autovacuum's commits would be those of another client.
     cluster.run_ctl(&["edit-config", "--yes", "-p", "autovacuum=off"]);
-    let _harmless = [client(&cluster, "stranger", ""), client(&cluster, "app", "TABLE pg_authid")];
+    let harmless = [client(&cluster, 0, "stranger", ""), client(&cluster, 0, "app", "TABLE pg_authid")];
+    let astray = client(&cluster, 1, "app", "DELETE FROM t");
     let has_lasted = async || {
         assert_quiet(&cluster);
         cluster.count_in_log(0, "permission denied for table pg_authid") > 50
     };
     cluster.until("many harmless errors", LONG, has_lasted).await;
 
-    let _application = client(&cluster, "app", "INSERT INTO t DEFAULT VALUES");
+    drop(harmless);
+    run(&cluster, 0, &["ALTER ROLE app NOLOGIN"]).await;
+    paste(&cluster, &wait_named(&cluster, CLIENTS_FAIL, "on n1: role")[0]);
+    drop(astray);
+
+    let _application = client(&cluster, 0, "app", "INSERT INTO t DEFAULT VALUES");
     for (mistake, evidence) in [
-        ("ALTER ROLE app VALID UNTIL '2001-01-01'", "password authentication failed"),
-        ("ALTER ROLE app NOLOGIN", "is not permitted to log in"),
+        ("ALTER ROLE app VALID UNTIL '2001-01-01'", "has an expired password"),
         ("ALTER ROLE app CONNECTION LIMIT 0", "too many connections for role"),
         ("ALTER DATABASE shop ALLOW_CONNECTIONS false", "is not currently accepting"),
     ] {
@@ -49,9 +54,13 @@ async fn the_error_that_an_application_keeps_getting_is_in_every_view() {
         wait_calm(&cluster).await;
     }
     run(&cluster, 0, &["CREATE USER other PASSWORD 'app'"]).await;
-    let other = client(&cluster, "other", "DELETE FROM t");
+    let other = client(&cluster, 0, "other", "DELETE FROM t");
     wait_named(&cluster, SOME_CLIENTS_FAIL, "permission denied for table t");
     drop(other);
+
+    signal(cluster.postmaster(0).unwrap(), "TERM");
+    paste(&cluster, &wait_named(&cluster, leader::LEADER_REFUSES_CONNECTIONS, "is shutting down")[0]);
+    wait_calm(&cluster).await;
 
     cluster.run_ctl(&["pause", "--wait"]);
     set_limit(cluster.postmaster(0).unwrap(), "nproc", Some(1));
