@@ -98,7 +98,8 @@ pub(super) struct Failure {
 /// The failures in these lines.
 pub(super) fn failures(news: &str) -> Vec<Failure> {
     let (mut found, mut error) = (Vec::new(), None);
-    for line in lines(news) {
+    // PostgreSQL begins the further lines of a statement with a tab.
+    for line in lines(&news.replace("\n\t", " ")) {
         match line.level {
             "ERROR" => error = Some(line.message),
             "STATEMENT" => found.extend(error.take().filter(|_| is_write(line.message)).map(of_write)),
@@ -112,7 +113,7 @@ pub(super) fn failures(news: &str) -> Vec<Failure> {
 
 fn add_detail(failure: &mut Failure, detail: &str) {
     let Failure { message: Some(message), role: Some(role), .. } = failure else { return };
-    let fault = OF_PASSWORD.iter().find(|fault| detail == format!("User \"{role}\" {fault}."));
+    let fault = OF_PASSWORD.iter().find(|fault| detail.starts_with(&format!("User \"{role}\" {fault}.")));
     message.extend(fault.map(|fault| format!(", which {fault}")));
 }
 
@@ -120,7 +121,6 @@ fn begins(message: &str, starts: &[&str]) -> bool {
     starts.iter().any(|start| message.starts_with(start))
 }
 
-/// Looks at the first line of a statement.
 fn is_write(statement: &str) -> bool {
     let is_verb =
         |word: &str| ["INSERT", "UPDATE", "DELETE", "MERGE", "CALL"].iter().any(|it| word.eq_ignore_ascii_case(it));
@@ -224,7 +224,7 @@ mod tests {
             (r#"FATAL:  too many connections for role "app""#, of_app),
             ("FATAL:  epoll_create1 failed: Too many open files", outage.clone()),
             ("LOG:  could not fork new process for connection: Cannot allocate memory", outage.clone()),
-            ("ERROR:  permission denied for table t\nSTATEMENT:  begin;insert into t values ('secret')", outage),
+            ("ERROR:  permission denied for table t\nSTATEMENT:  begin;\n\tinsert into t values ('secret')", outage),
             (
                 "ERROR:  duplicate key value violates x\nDETAIL:  secret\nSTATEMENT:  UPDATE t",
                 Some((false, true, None)),

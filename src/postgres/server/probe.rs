@@ -127,17 +127,7 @@ pub(super) async fn probe(inner: &Arc<ServerInner>, ask: &Probe) -> InstanceStat
     found.is_postmaster_alive = files.postmaster.is_some();
     found.accepts_connections = matches!(answer, Some(Ok(_) | Err(ConnectionFailure::Refused(_))));
     found.server_version = files.major;
-    let new_failure = inner.known.lock().new_connection_failure.clone().filter(|_| matches!(answer, Some(Ok(_))));
-    found.new_connections_fail =
-        matches!(new_failure, Some(ConnectionFailure::StorageFailure(_) | ConnectionFailure::NoResponse(_)));
-    found.turns_away = match &answer {
-        Some(Err(ConnectionFailure::Refused(why))) => Some(why.clone()),
-        // A smart shutdown serves the agent's open session, and waits for its end.
-        Some(Ok(_)) if files.is_stopping() && !inner.is_job_running() => {
-            Some("the database system is shutting down".to_owned())
-        }
-        _ => new_failure.map(|failure| failure.message().to_owned()),
-    };
+    add_refusal(inner, &files, answer.as_ref(), &mut found);
     found.is_restarting_backends =
         matches!(answer, Some(Err(ConnectionFailure::NotReady(_)))) && has_been_ready(inner, &files, deadline).await;
     found.is_disk_failing = matches!(answer, Some(Err(ConnectionFailure::StorageFailure(_))));
@@ -185,6 +175,26 @@ pub(super) async fn probe(inner: &Arc<ServerInner>, ask: &Probe) -> InstanceStat
     // At the end, because these durations count up to the observation.
     add_durations(inner, &mut found);
     found
+}
+
+/// Adds why the server takes no new connections, although it runs.
+fn add_refusal(
+    inner: &ServerInner,
+    files: &DataDirFacts,
+    answer: Option<&Result<MonitorResult, ConnectionFailure>>,
+    found: &mut InstanceState,
+) {
+    let new_failure = inner.known.lock().new_connection_failure.clone().filter(|_| matches!(answer, Some(Ok(_))));
+    found.new_connections_fail =
+        matches!(new_failure, Some(ConnectionFailure::StorageFailure(_) | ConnectionFailure::NoResponse(_)));
+    found.turns_away = match answer {
+        Some(Err(ConnectionFailure::Refused(why))) => Some(why.clone()),
+        // A smart shutdown serves the agent's open session, and waits for its end.
+        Some(Ok(_)) if files.is_stopping() && !inner.is_job_running() => {
+            Some("the database system is shutting down".to_owned())
+        }
+        Some(Ok(_) | Err(_)) | None => new_failure.map(|failure| failure.message().to_owned()),
+    };
 }
 
 /// Adds the results of the checks that run in the background, and starts those of a new primary.
