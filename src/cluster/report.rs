@@ -104,7 +104,7 @@ pub struct MemberReport {
     /// The last error of each step that has not succeeded since, and is still needed.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub last_errors: Vec<StepError>,
-    /// Only of a running primary: what keeps an ordinary role from writing. `None`: that was not tried.
+    /// What keeps an ordinary role from writing. A standby has only refused logins. `None`: that was not tried.
     pub write_obstacles: Option<Vec<WriteObstacle>>,
     /// Only of the leader: the size of all databases some minutes ago, with two significant digits.
     pub size_bytes: Option<u64>,
