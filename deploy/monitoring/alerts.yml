@@ -380,6 +380,14 @@ groups:
       runbook: pgherdctl runbook commits-hang
       runbook_url: file:///usr/share/doc/pgherd/book/runbooks/commits-hang.html
   - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="WRITES_PILE_UP"})
+    for: 5m
+    labels: {code: WRITES_PILE_UP}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: At least four statements that write in one database have each run for 30 s. A batch job may intend that."
+      runbook: pgherdctl runbook commits-hang
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/commits-hang.html
+  - alert: PgherdCondition
     expr: max by (scope, group, member, severity) (pgherd_condition{code="CONNECTIONS_USED_UP"})
     for: 30s
     labels: {code: CONNECTIONS_USED_UP}
@@ -633,6 +641,14 @@ groups:
     labels: {code: BACKUP_FAILS}
     annotations:
       summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The newest backup is too old, damaged or missing, its test has failed, or the repository is damaged."
+      runbook: pgherdctl runbook backups-fail
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/backups-fail.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="BACKUP_ATTEMPT_FAILS"})
+    for: 5m
+    labels: {code: BACKUP_ATTEMPT_FAILS}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The last backup of the leader has failed, or it cannot read the repository. An earlier backup is still recent."
       runbook: pgherdctl runbook backups-fail
       runbook_url: file:///usr/share/doc/pgherd/book/runbooks/backups-fail.html
   - alert: PgherdCondition

@@ -22,6 +22,9 @@ pub struct EtcdState {
     pub has_majority: bool,
     /// All hosts, sorted by name.
     pub hosts: Vec<EtcdHost>,
+    /// Set if etcd has reached its quota, and refuses writes.
+    #[serde(skip)]
+    pub is_full: bool,
     /// The host that has looked.
     #[serde(skip)]
     pub own_host: Option<String>,

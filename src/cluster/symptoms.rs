@@ -70,6 +70,11 @@ pub enum WriteObstacle {
         /// The transaction at the head of the queue.
         holder: LockHolder,
     },
+    /// Several statements that write have worked for a long time.
+    PileUp {
+        /// Their database.
+        database: String,
+    },
     /// PostgreSQL assigns no more transaction IDs, to prevent their wraparound.
     Wraparound {
         /// The database with the oldest transaction ID.

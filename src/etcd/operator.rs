@@ -124,6 +124,7 @@ impl OwnEtcd {
         Ok(EtcdState {
             has_majority,
             hosts,
+            is_full: statuses.iter().flatten().any(|status| status.is_full),
             own_host: list.own_host.clone(),
             new_address: own.and_then(|url| new_address(url)),
             has_units: self.file.starts_with(STATE_DIRECTORY),

@@ -7,6 +7,7 @@ use super::kind::{Kind, kinds};
 use super::repairs::of_archive_error;
 use crate::view::{Part, Row, ShownRole, Topic, span};
 use pgherd_cluster::Archiving;
+use pgherd_cluster::operations::running::CANCELLED;
 use pgherd_cluster::symptoms::FailingStep;
 
 /// If the disk of `pg_wal` will be full within this time, that is critical, in seconds.
@@ -20,13 +21,15 @@ kinds! {
     ARCHIVE_BEHIND = Kind::fault("archive")
         .holds_up(Topic::Archive)
         .alert("PgherdArchiveBehind")
-        .explains_own(&[LEADER_DISK_FULL, DISK_LOW]);
+        .explains_own(&[LEADER_DISK_FULL, DISK_LOW, BACKUP_ATTEMPT_FAILS]);
     /// Another server has put a later timeline into the WAL archive.
     FOREIGN_TIMELINE = Kind::fault("archive").holds_up(Topic::Archive);
     /// The server has not archived a segment yet.
     ARCHIVE_UNTRIED = Kind::doubt("archive");
     /// The newest backup is too old, damaged or missing, its test has failed, or the repository is damaged.
     BACKUP_FAILS = Kind::fault("backup").holds_up(Topic::Backup).alert("PgherdBackup");
+    /// The last backup of the leader has failed, or it cannot read the repository. An earlier backup is still recent.
+    BACKUP_ATTEMPT_FAILS = Kind::notice("backup");
     /// The members do not see the same backups.
     REPOSITORIES_DIFFER = Kind::notice("backup");
     /// No member makes backups, or none is known yet.
@@ -40,6 +43,13 @@ pub(super) fn find(facts: &Facts<'_>, found: &mut Found) {
         if let Some(alarm) = row.report.backup.as_ref().and_then(|backup| backup.alarm.as_ref()) {
             let list = facts.at(&row.name).ctl("backup list", &[]);
             found.raise(BACKUP_FAILS, alarm).on(&row.name).next(list).is_quoting = true;
+        } else if let Some(problem) = row.report.backup.as_ref().and_then(|backup| backup.problem.as_deref())
+            && row.role.is_leader()
+            && problem != CANCELLED
+        {
+            let again = facts.at(&row.name).ctl("backup create", &[]).lead("when that cause is gone");
+            let condition = found.raise(BACKUP_ATTEMPT_FAILS, format!("backups fail on {}", row.name)).on(&row.name);
+            condition.because(Some(problem)).steps(of_archive_error(&row.name, problem)).next(again);
         }
     }
     let archives = view.rows().filter(|row| row.is_shown).filter_map(|row| row.report.archiving);

@@ -50,7 +50,9 @@ pub(super) fn find(facts: &Facts<'_>, found: &mut Found) {
         let log = view.log_step(member).remark("a running primary writes them again, or says there what it needs");
         found.raise(DCS_KEYS_LOST, "the DCS has lost the keys of the cluster, whose members run").next(log);
     }
-    if let Some(error) = view.rows().find_map(|row| row.last_error(FailingStep::DcsWrite)).or(facts.dcs_refusal) {
+    let refusal = view.rows().find_map(|row| row.last_error(FailingStep::DcsWrite)).or(facts.dcs_refusal);
+    let quota = view.etcd.as_ref().filter(|etcd| etcd.is_full).map(|_| "database space exceeded");
+    if let Some(error) = refusal.or(quota) {
         let text = "the DCS refuses writes, which a failover needs";
         let step = Runbook::DcsDown.step().lead("give the DCS space, or the members their rights there");
         found.raise(DCS_REFUSES_WRITES, text).because(Some(error)).next(step);

@@ -62,7 +62,9 @@ fn of_error(facts: &Facts<'_>, part: &Part, row: &Row, error: &str) -> Option<St
         let restart = target.ctl("restart", &[name, "--scheduled", "now"]);
         restart.remark("its files in /dev/shm were removed, as systemd does with RemoveIPC=yes")
     } else if has("out of shared memory") {
-        Step::say("the table of locks is full: end the session with the most locks, or raise max_locks_per_transaction")
+        // The operator may be unable to log in, so a restart is the way to end the session with the locks.
+        let restart = target.ctl("restart", &[name, "--scheduled", "now"]);
+        restart.remark("the table of locks is full; if that happens again, raise max_locks_per_transaction")
     } else if error == "the database system is shutting down" {
         let restart = target.ctl("restart", &[name, "--scheduled", "now"]);
         restart.remark("SIGTERM or `pg_ctl stop -m smart` has begun a shutdown that waits for all sessions")
@@ -74,7 +76,7 @@ fn of_error(facts: &Facts<'_>, part: &Part, row: &Row, error: &str) -> Option<St
     } else if has("out of memory") || has("by signal 9") {
         let kernel = Step::run(&["journalctl", "-k", "--grep", "Killed process"]).on(name);
         kernel.remark("if memory is short, lower work_mem or the number of sessions; otherwise stop what kills")
-    } else if has("Read-only file system") || has("Input/output error") {
+    } else if has("Read-only file system") || has("Input/output error") || has("Operation not permitted") {
         Step::say(format!("repair the file system of {name}, and mount it for writing; its kernel's log has the cause"))
     } else if has("lock file ") && (has(" is empty") || has("bogus data")) {
         let file = quoted(error)
@@ -84,6 +86,8 @@ fn of_error(facts: &Facts<'_>, part: &Part, row: &Row, error: &str) -> Option<St
             || Step::say(format!("remove that file on {name}, {lead}")),
             |it| Step::run(&["rm", it]).on(name).remark(lead),
         )
+    } else if has("could not create ") && has("No such file or directory") {
+        Step::say(format!("create the directory of that file on {name}, for the user of PostgreSQL"))
     } else if error.starts_with("directory \"/") && error.ends_with("does not exist") {
         Step::say(format!("create that directory on {name}, or mount its volume, for the user of PostgreSQL"))
     } else if has("cannot be run") {
@@ -117,10 +121,17 @@ fn of_error(facts: &Facts<'_>, part: &Part, row: &Row, error: &str) -> Option<St
 
 /// What ends an error of pgBackRest or another `archive_command` on this member.
 pub(super) fn of_archive_error(member: &str, error: &str) -> Option<Step> {
+    if error.contains("Permission denied") {
+        return Some(Step::say("give the files of the repository back to the user of PostgreSQL, with chown -R"));
+    }
     let (_, stanza) = error.split_once("stop file exists for ")?;
     let stanza = stanza.strip_prefix("stanza ").and_then(|it| it.split(' ').next()).map(|it| format!("--stanza={it}"));
     let start = ["pgbackrest", "--config=DATA_DIR.pgbackrest/pgbackrest.conf"].into_iter().chain(stanza.as_deref());
-    Some(Step::run(&Vec::from_iter(start.chain(["start"]))).on(member).remark("as the user of PostgreSQL"))
+    Some(
+        Step::run(&Vec::from_iter(start.chain(["start"])))
+            .on(member)
+            .remark("as the user of PostgreSQL, with postgresql.data_dir for DATA_DIR"),
+    )
 }
 
 /// The first name in double quotes.
@@ -170,7 +181,7 @@ pub(super) fn of_client_error(facts: &Facts<'_>, part: &Part, row: &Row, error: 
     } else if begins(&["cannot update table", "cannot delete from table"]) {
         Step::say(format!("give {object} a primary key or REPLICA IDENTITY FULL, or take it out of the publication"))
     } else if begins(&["index ", "table tid "]) {
-        Step::say("REINDEX that index")
+        Step::say("REINDEX that index, in the application's database")
     } else if begins(&["could not accept SSL"]) {
         Step::say(format!("give {name} a valid certificate, or the clients the certificate of its authority"))
     } else if begins(&["could not ", "out of ", "invalid page", "unexpected data"]) || error.contains(" failed: ") {

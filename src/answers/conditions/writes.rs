@@ -19,7 +19,9 @@ kinds! {
     /// `default_transaction_read_only` is on for one database.
     DATABASE_READ_ONLY = Kind::notice("settings").explains_own(OF_CLIENTS);
     /// Statements have waited for 10 s for the lock of a table, or for 30 s for the rows of an idle transaction.
-    STATEMENTS_LOCKED = OUTAGE.explains(&[CONNECTIONS_USED_UP]);
+    STATEMENTS_LOCKED = OUTAGE.explains(&[CONNECTIONS_USED_UP, WRITES_PILE_UP]);
+    /// At least four statements that write in one database have each run for 30 s. A batch job may intend that.
+    WRITES_PILE_UP = Kind::notice("clients").see(Runbook::CommitsHang);
     /// The primary or one of its databases has no connection left for ordinary roles.
     CONNECTIONS_USED_UP = OUTAGE.see(Runbook::ConnectionsRefused);
     /// PostgreSQL assigns no more transaction IDs, to prevent their wraparound.
@@ -88,6 +90,11 @@ fn raise<'a>(
             let is_plain = facts.view.groups == Groups::Plain;
             condition.steps(is_plain.then(|| end.lead("only if no other system has committed its part")))
         }
+        WriteObstacle::PileUp { database } => {
+            let text = format!("writes pile up in database {database}: several statements have run for over 30 s");
+            let show = target.sql_on(name, &[LONG_STATEMENTS]);
+            found.raise(WRITES_PILE_UP, text).next(show.remark("shows them; a lost index or old statistics may be why"))
+        }
         WriteObstacle::Wraparound { database } => {
             let text = format!("{name} refuses writes, to prevent a wraparound of transaction IDs in {database}");
             let vacuum = target.sql_in(database, &["VACUUM"]);
@@ -107,6 +114,9 @@ const OLD_TRANSACTIONS: &str = "SELECT age(transaction), $$prepared$$, gid FROM 
     UNION SELECT greatest(age(backend_xid), age(backend_xmin)), $$session$$, pid::text FROM pg_stat_activity \
     UNION SELECT greatest(age(xmin), age(catalog_xmin)), $$slot$$, slot_name FROM pg_replication_slots \
     ORDER BY 1 DESC NULLS LAST LIMIT 5";
+
+const LONG_STATEMENTS: &str = "SELECT pid, now() - query_start AS age, wait_event, query FROM pg_stat_activity \
+    WHERE state = $$active$$ AND backend_type = $$client backend$$ ORDER BY 2 DESC LIMIT 10";
 
 const END_SESSIONS: &str = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE";
 

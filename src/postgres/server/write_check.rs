@@ -49,6 +49,8 @@ struct WriteFacts {
     /// The limits that are reached: the database or else the server, the value, and the role with most connections.
     full: Vec<(Option<String>, u32, String)>,
     wraparound: Option<String>,
+    /// The databases with many writes that take long.
+    piled_up: Vec<String>,
     has_waiters: bool,
     /// The role of the session, if that is no superuser.
     mere_role: Option<String>,
@@ -76,6 +78,7 @@ impl WriteFacts {
             let of = database.map_or(ConnectionLimit::Server, ConnectionLimit::Database);
             WriteObstacle::NoConnections { of, limit, role }
         }));
+        found.extend(self.piled_up.into_iter().map(|database| WriteObstacle::PileUp { database }));
         found
     }
 }
@@ -209,6 +212,7 @@ fn confirmed(mut seen: Vec<WriteObstacle>, before: &mut Vec<WriteObstacle>, know
         WriteObstacle::NoConnections { .. } => before.contains(obstacle),
         WriteObstacle::Locked { .. } => knows_waits || before.contains(obstacle),
         WriteObstacle::ReadOnly { .. }
+        | WriteObstacle::PileUp { .. }
         | WriteObstacle::Wraparound { .. }
         | WriteObstacle::ClientsFail { .. }
         | WriteObstacle::NoAnswer

@@ -1,6 +1,6 @@
 -- The fields of `WriteFacts`. The search path of the session is pg_catalog.
 WITH clients AS (
-    SELECT datid, usesysid, wait_event_type, wait_event, query_start
+    SELECT datid, usesysid, wait_event_type, wait_event, query_start, state, query
     FROM pg_stat_get_activity(NULL) WHERE backend_type = 'client backend'
 ), defaults AS (
     SELECT setdatabase, split_part(item, '=', 2)::bool AS is_on FROM pg_db_role_setting, unnest(setconfig) item
@@ -29,6 +29,10 @@ SELECT json_build_object(
     'wraparound', (SELECT datname FROM pg_database WHERE datconnlimit <> -2 AND age(datfrozenxid) >= 2147483647
             - CASE WHEN current_setting('server_version_num')::int >= 140000 THEN 3000000 ELSE 1000000 END
         ORDER BY age(datfrozenxid) DESC, datname LIMIT 1),
+    'piled_up', ARRAY(SELECT datname FROM databases JOIN clients ON oid = datid
+        WHERE state = 'active' AND query_start <= now() - interval '30 s'
+            AND query ~* $$(?n)^\s*(insert|update|delete|merge)\M$$ AND wait_event IS DISTINCT FROM 'SyncRep'
+        GROUP BY 1 HAVING count(*) >= 4 ORDER BY 1 LIMIT 4),
     'mere_role', (SELECT rolname FROM pg_roles WHERE rolname = current_user AND NOT rolsuper),
     'next_xid', txid_snapshot_xmax(txid_current_snapshot()),
     'has_waiters', EXISTS (SELECT FROM clients WHERE wait_event_type = 'Lock'

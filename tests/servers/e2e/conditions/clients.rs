@@ -7,7 +7,7 @@ use pgherd::ctl::conditions::{leader, members, rejoining, writes};
 use tokio_postgres::NoTls;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{LONG, cluster, run, wait_calm, write};
+use super::{LONG, application, cluster, run, wait_calm, write};
 use crate::support::harness::{Cluster, PASSWORD, set_limit, signal};
 use crate::views::{assert_quiet, paste, wait_named};
 
@@ -102,4 +102,16 @@ async fn a_wraparound_a_lost_superuser_and_crashes_are_named() {
         cluster.until("the recovery", LONG, has_recovered).await;
     }
     wait_named(&cluster, members::SERVER_CRASHES, "signal 9");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn writes_that_pile_up_are_named() {
+    let cluster = cluster().await;
+    for _ in 0..4 {
+        let session = application(&cluster).await.unwrap();
+        tokio::spawn(async move { session.batch_execute("-- slow\nINSERT INTO t SELECT FROM pg_sleep(600)").await });
+    }
+    paste(&cluster, &wait_named(&cluster, writes::WRITES_PILE_UP, "database shop")[0]);
+    run(&cluster, 0, &["SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE usename = 'app'"]).await;
+    wait_calm(&cluster).await;
 }

@@ -5,7 +5,7 @@ use serde_json::json;
 
 use super::LONG;
 use crate::e2e::failsafe::wait_topology;
-use crate::support::harness::{AgentKind, Cluster, Store, http};
+use crate::support::harness::{AgentKind, Cluster, Store, http, stdout};
 use crate::support::proxy::{Mode, Proxy};
 use crate::views::{ASKING, wait_named_by, wait_quiet};
 
@@ -27,6 +27,8 @@ async fn a_dcs_that_is_full_cut_off_empty_or_down_is_named() {
     assert_eq!(http("POST", cluster.store_port, "/v3/maintenance/alarm", Some(alarm)).await.unwrap().0, 200);
     cluster.sql(0, "CREATE TABLE t ()").await.unwrap();
     wait_named_by(&cluster, ASKING, dcs::DCS_REFUSES_WRITES, "space exceeded");
+    let is_told = async || stdout(&cluster.ctl(&["explain"])).contains("no member could take over");
+    cluster.until("a forecast without a successor", LONG, is_told).await;
     cluster.etcdctl(&["alarm", "disarm"]);
     wait_quiet(&cluster);
 
