@@ -50,4 +50,7 @@ pub struct LoginResult {
     /// Only for `rewind`: the member's `use_pg_rewind`. Earlier agents do not say.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub is_rewind_enabled: Option<bool>,
+    /// Only for `superuser`: the login needed no password, and the member has another one than its server.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_other_password: bool,
 }

@@ -12,9 +12,9 @@ use tokio::time::timeout;
 use pgherd_api::login::{DatabaseUser, LoginResult};
 use pgherd_cluster::{Member, Upstream};
 use pgherd_postgres::client::connection::CONNECT_LIMIT;
-use pgherd_postgres::client::query;
 use pgherd_postgres::client::replication::Replication;
 use pgherd_postgres::client::wire::ConnectionTarget;
+use pgherd_postgres::client::{passwords, query};
 use pgherd_postgres::create::bootstrap::REWIND_FUNCTIONS;
 use pgherd_postgres::{PgError, Server};
 
@@ -41,6 +41,7 @@ impl LoginCheck {
             DatabaseUser::Rewind => installation.rewind_params(&server_of(leader)?),
         };
         let (is_rewind, mut missing_grants) = (user == DatabaseUser::Rewind, None);
+        let mut has_other_password = false;
         let login = async {
             if user == DatabaseUser::Replication {
                 Replication::connect(&ConnectionTarget::new(&params)?, CONNECT_LIMIT).await?;
@@ -49,6 +50,9 @@ impl LoginCheck {
                 if is_rewind {
                     let asked = timeout(CONNECT_LIMIT, query::forbidden_functions(&session, &REWIND_FUNCTIONS)).await;
                     missing_grants = asked.ok().and_then(Result::ok);
+                } else if let Some(password) = &params.credentials.password {
+                    let is_stored = passwords::is_stored(&session, &params.user(), password).await;
+                    has_other_password = matches!(is_stored, Ok(Some(false)));
                 }
             }
             Ok::<(), PgError>(())
@@ -63,6 +67,7 @@ impl LoginCheck {
             group,
             missing_grants,
             is_rewind_enabled,
+            has_other_password,
         })
     }
 }

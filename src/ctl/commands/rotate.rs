@@ -26,9 +26,11 @@ mod authority;
 mod citus;
 mod connection;
 mod new_password;
+mod replay;
 mod role;
 
 use new_password::NewPassword;
+use replay::PasswordCommit;
 use role::SharedRole;
 
 /// Time limit for one answer of a member, which may log in to PostgreSQL for it.
@@ -201,7 +203,8 @@ async fn log_in(client: &Client, api_url: &str, user: DatabaseUser) -> Result<Lo
 /// Whether a member can log in to PostgreSQL as one of its users.
 async fn check_login(client: &Client, api_url: &str, user: DatabaseUser) -> Result<(), CheckFailure> {
     let result = log_in(client, api_url, user).await.map_err(CheckFailure::Unknown)?;
-    result.problem.map_or(Ok(()), |problem| Err(CheckFailure::NoLogin(problem)))
+    let outdated = result.has_other_password.then(|| "its file has another password than its server".to_owned());
+    result.problem.or(outdated).map_or(Ok(()), |problem| Err(CheckFailure::NoLogin(problem)))
 }
 
 /// Whether a member accepts the password of this client.
@@ -266,8 +269,14 @@ impl Rotation<'_> {
             self.new.place(),
             self.new.options_to_continue()
         ))?;
-        let missing = self.wait_for_members(async |api_url| check_login(&client, api_url, user).await).await?;
+        let commit = PasswordCommit { view: &self.view, user, positions: on_leader.positions().await };
+        let check = async |name: &MemberName, api_url: &str| {
+            commit.check_replay(&client, name).await.map_err(CheckFailure::Unknown)?;
+            check_login(&client, api_url, user).await
+        };
+        let missing = self.wait_for_members(check).await?;
         if missing.is_empty() {
+            self.check_absent(&setting)?;
             if is_superuser {
                 let next = format!("the password is changed; see: pgherdctl doctor {}", self.session.cluster);
                 on_leader.check_workers().await.map_err(|error| error.with_exit(Exit::Partly).next(next))?;
@@ -358,10 +367,11 @@ impl Rotation<'_> {
              each also accepts the old one.",
             self.new.place()
         ))?;
-        let missing = self.wait_for_members(async |api_url| check_rest_api(&new, api_url).await).await?;
+        let missing = self.wait_for_members(async |_, api_url| check_rest_api(&new, api_url).await).await?;
         if !missing.is_empty() {
             return Err(self.incomplete(&missing, setting));
         }
+        self.check_absent(setting)?;
         self.session.result("All members accept the new password; set it in ctl.authentication, too")?;
         Ok(Exit::Done)
     }
@@ -369,7 +379,7 @@ impl Rotation<'_> {
     /// Checks the members until all have the new password, or until the time limit. Returns the others, with reasons.
     async fn wait_for_members(
         &self,
-        check: impl AsyncFn(&str) -> Result<(), CheckFailure>,
+        check: impl AsyncFn(&MemberName, &str) -> Result<(), CheckFailure>,
     ) -> Result<Vec<MissingMember>, CtlError> {
         let _progress = self.session.progress("waiting for the members' files");
         let mut open: Vec<&(MemberName, String)> = self.members.iter().collect();
@@ -377,7 +387,7 @@ impl Rotation<'_> {
             let mut missing = Vec::new();
             for member in std::mem::take(&mut open) {
                 let (name, api_url) = member;
-                match check(api_url.as_str()).await {
+                match check(name, api_url.as_str()).await {
                     Ok(()) => self.session.member_result(name, &format!("{name} has the new password"))?,
                     Err(failure) => {
                         open.push(member);
@@ -388,6 +398,17 @@ impl Rotation<'_> {
             Ok(if open.is_empty() { Look::Done(missing) } else { Look::NotYet(Ok(missing)) })
         };
         Waiter::every(POLL_INTERVAL).until(self.limit, look).await
+    }
+
+    /// Fails if the cluster expects members that do not run, because nobody has seen their files.
+    fn check_absent(&self, setting: &str) -> Result<(), CtlError> {
+        let absent = Vec::from_iter(sharing_groups(&self.view).flat_map(|(_, keys)| keys.expected_names())).join(", ");
+        if absent.is_empty() {
+            return Ok(());
+        }
+        let text = format!("the members that run have the new password, but these could not be checked: {absent}");
+        let next = format!("replace it in their files ({setting}) before they start, or remove them with `forget`");
+        Err(CtlError::new(text).with_exit(Exit::Partly).next(next))
     }
 
     /// The error if only some members have the new password.

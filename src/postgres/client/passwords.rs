@@ -1,6 +1,9 @@
 //! The passwords of the agents' own users in a server.
 
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD as BASE64;
 use postgres_protocol::escape::{escape_identifier, escape_literal};
+use ring::{hmac, pbkdf2};
 use tokio_postgres::Client;
 
 use super::connection::in_time;
@@ -51,13 +54,34 @@ pub async fn set(client: &Client, verifiers: &[Verifier<'_>]) -> Result<(), PgEr
 /// Whether the server has all of them.
 pub async fn are_set(client: &Client, verifiers: &[Verifier<'_>]) -> Result<bool, PgError> {
     for (role, verifier) in verifiers {
-        let query = "SELECT rolpassword FROM pg_catalog.pg_authid WHERE rolname OPERATOR(pg_catalog.=) $1";
-        let row = in_time(WHAT, client.query_opt(query, &[role])).await?;
-        if row.is_none_or(|row| row.get::<_, Option<&str>>(0) != Some(verifier.reveal())) {
+        if stored(client, role).await?.as_deref() != Some(verifier.reveal()) {
             return Ok(false);
         }
     }
     Ok(true)
+}
+
+async fn stored(client: &Client, role: &str) -> Result<Option<String>, PgError> {
+    let query = "SELECT rolpassword FROM pg_catalog.pg_authid WHERE rolname OPERATOR(pg_catalog.=) $1";
+    Ok(in_time(WHAT, client.query_opt(query, &[&role])).await?.and_then(|row| row.get(0)))
+}
+
+/// Whether the server has this password for the role. A login by `peer`, `trust` or a certificate does not show that.
+/// `None`: the server has no SCRAM verifier, or would normalise the password first because it is not ASCII.
+pub async fn is_stored(client: &Client, role: &str, password: &Secret) -> Result<Option<bool>, PgError> {
+    let password = Some(password.reveal()).filter(|password| password.is_ascii());
+    Ok(stored(client, role).await?.zip(password).and_then(|(verifier, password)| verifies(&verifier, password)))
+}
+
+/// A verifier is `SCRAM-SHA-256$ITERATIONS:SALT$STORED_KEY:SERVER_KEY`; see RFC 5802 and 5803.
+fn verifies(verifier: &str, password: &str) -> Option<bool> {
+    let ["SCRAM-SHA-256", iterations, salt, _, server_key] = Vec::from_iter(verifier.split(['$', ':']))[..] else {
+        return None;
+    };
+    let (salt, mut salted) = (BASE64.decode(salt).ok()?, [0; 32]);
+    pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, iterations.parse().ok()?, &salt, password.as_bytes(), &mut salted);
+    let key = hmac::Key::new(hmac::HMAC_SHA256, &salted);
+    Some(hmac::verify(&key, b"Server Key", &BASE64.decode(server_key).ok()?).is_ok())
 }
 
 /// Ends the sessions of these roles that come neither from this host nor from one of the `addresses`. Returns where

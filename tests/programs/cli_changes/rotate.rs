@@ -55,6 +55,10 @@ async fn all_members_must_accept_the_new_password_of_the_rest_api() {
     cluster.member("pg1").respond_to(EVENTS, denied());
     let output = rotate(&cluster, "restapi", &[]).await;
     assert!(output.exit == 4 && output.stderr.contains("pg1 does not accept the present password"), "{output:?}");
+
+    cluster.edit("status", "retain_slots", json!(["pg1", "pg2", "pg3", "stopped"]));
+    let output = rotate(&cluster, "restapi", &[]).await;
+    assert!(output.exit == 9 && output.stderr.contains("could not be checked: stopped"), "{output:?}");
 }
 
 /// The password of the REST API that a member has received, decoded from its last request.

@@ -10,7 +10,7 @@ use super::{RotateArgs, citus};
 use crate::change::cluster_session::ClusterSession;
 use crate::change::operation;
 use crate::gather::other_site::FarCluster;
-use crate::gather::{logins, own_etcd};
+use crate::gather::{logins, own_etcd, server_health};
 use crate::log::CommandEvent;
 use crate::{Context, CtlError, Exit};
 use pgherd_answers::view::{advice_in_group, parts, upgrade_record};
@@ -20,7 +20,7 @@ use pgherd_cluster::access::{AccessRole, NamedLogin};
 use pgherd_cluster::operations::order::{Order, OrderTerms};
 use pgherd_cluster::rotation::{RotationOrder, not_replaced, sharing_groups, sharing_leaders};
 use pgherd_cluster::sites::SiteRecord;
-use pgherd_cluster::{ClusterView, MemberName};
+use pgherd_cluster::{ClusterView, MemberName, link};
 use pgherd_config::backup::shell_quote;
 use pgherd_config::fleet::FLEET_FILE;
 use pgherd_io::tls::host_files::HostFiles;
@@ -205,6 +205,15 @@ async fn confirm(
     }
     if upgrade_record(view).is_some_and(|upgrade| !upgrade.is_settled(view.system_id().as_ref())) {
         session.warn("data from before the last upgrade keep the old passwords, so `upgrade --back` may not work")?;
+    }
+    let leader = server_health::ask_leader(session.context(), view).await?;
+    let slots = leader.into_iter().filter_map(|report| report.health.logical_slots).flatten();
+    for role in slots.map(|slot| slot.name).filter(|name| name.starts_with(link::PREFIX)) {
+        session.warn(&format!(
+            "the role {role} of a link keeps its password, with which a removed host can copy the cluster; to end \
+             that, drop the link: see `pgherdctl link list {}`",
+            session.cluster
+        ))?;
     }
     session.context().confirm(&format!("Replace the authority of cluster {}?", session.cluster), is_forced).await
 }

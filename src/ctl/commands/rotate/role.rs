@@ -1,5 +1,7 @@
 //! The password of a role in PostgreSQL.
 
+use std::collections::BTreeMap;
+
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use postgres_protocol::password::scram_sha_256;
 
@@ -12,11 +14,12 @@ use crate::{Context, CtlError, Exit};
 use pgherd_answers::render::psycopg::Value;
 use pgherd_answers::view::Groups;
 use pgherd_cluster::rotation::sharing_leaders;
-use pgherd_cluster::{ClusterView, Member};
+use pgherd_cluster::{ClusterView, Lsn, Member, MemberName};
 use pgherd_config::Secret;
 
 /// The connections to one leader. They stay open, because the operator may have logged in as the role.
 struct RoleOnLeader {
+    leader: MemberName,
     connection: QuietConnection,
     /// What PostgreSQL had stored before the change; `None`: no password.
     old: Option<Secret>,
@@ -54,7 +57,12 @@ impl RoleOnLeader {
             true => StoredLogin::find_all(&mut connection, login, role).await.map_err(failed)?,
             false => Vec::new(),
         };
-        Ok(Self { connection, old: (value != Value::Null).then(|| Secret::new(value.str())), stored })
+        Ok(Self {
+            leader: leader.name.clone(),
+            connection,
+            old: (value != Value::Null).then(|| Secret::new(value.str())),
+            stored,
+        })
     }
 }
 
@@ -106,6 +114,16 @@ impl SharedRole {
         })
     }
 
+    /// The end of the WAL of each leader that still answers. It includes a commit that is not flushed yet.
+    pub(super) async fn positions(&mut self) -> BTreeMap<MemberName, Lsn> {
+        let mut positions = BTreeMap::new();
+        for RoleOnLeader { leader, connection, .. } in &mut self.leaders {
+            let found = connection.run("SELECT pg_catalog.pg_current_wal_insert_lsn()").await.unwrap_or_default();
+            positions.extend(found.first().and_then(|it| Some((leader.clone(), it.str().parse().ok()?))));
+        }
+        positions
+    }
+
     /// Sets the password that the role had before.
     pub(super) async fn restore_password(&mut self) -> Result<(), CtlError> {
         self.set(None).await.map_err(|failure| {
@@ -120,7 +138,7 @@ impl SharedRole {
     async fn set(&mut self, password: Option<&Secret>) -> Result<(), ChangeFailure> {
         let verifier = password.map(|password| Secret::new(scram_sha_256(password.reveal().as_bytes())));
         let mut changes = Vec::new();
-        for RoleOnLeader { connection, old, stored } in &mut self.leaders {
+        for RoleOnLeader { connection, old, stored, .. } in &mut self.leaders {
             changes.push((connection, statement(&self.role, verifier.as_ref().or(old.as_ref()))));
             changes.extend(stored.iter_mut().filter_map(|stored| stored.change(&self.role, password)));
         }

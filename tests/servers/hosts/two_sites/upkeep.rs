@@ -142,3 +142,26 @@ fn no_takeover_follows_an_interrupt_or_the_removal_of_the_site() {
         sites.assert_no_writes(WEST, began);
     });
 }
+
+#[test]
+fn a_password_is_rotated_only_when_the_other_site_has_it() {
+    with_sites(1, false, |sites| {
+        sites.writer.stop();
+        sites.succeeds(WEST, &["edit-config", "-s", "standby_cluster.recovery_min_apply_delay=3s", "--force"]);
+        sites.until("delay", PAUSE, || sites.query(3, "SHOW recovery_min_apply_delay") == "3s\n");
+        // The agents log in as the superuser by `peer`.
+        for user in ["replication", "rewind", "superuser"] {
+            let [east, west] = [0, 3].map(|host| sites.lab.dir(host).join("secrets/demo").join(user));
+            let rotate = |option: &str, within: &str| {
+                let args = ["rotate", user, "--force", "--within", within, option, east.to_str().unwrap()];
+                let mut command = sites.lab.ctl_command(0, &args);
+                command.env("PGUSER", "postgres").env("PGPASSWORD", sites.lab.password(0).trim()).output().unwrap()
+            };
+            let partly = rotate("--generate-into", "6");
+            assert!(partly.status.code() == Some(9) && text(&partly).contains("host4: "), "{user}: {partly:?}");
+            std::fs::write(west, std::fs::read(&east).unwrap()).unwrap();
+            let done = rotate("--new-password-file", "60");
+            assert!(done.status.success(), "{user}: {done:?}");
+        }
+    });
+}
