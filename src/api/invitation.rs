@@ -28,6 +28,13 @@ const HALF: usize = 16;
 /// The variable from which `pgherd join` takes its token. Unlike an argument, other users of the host cannot read it.
 pub const TOKEN_VARIABLE: &str = "PGHERD_TOKEN";
 
+/// Returns the shell command with which a host joins. Some scripts take the token from the variable and others from
+/// `--token`, so a line for a script has both. `pgherd join` removes the option from its arguments at once.
+pub fn join_command(token: &str, arguments: &str, is_for_script: bool) -> String {
+    let option = if is_for_script { format!(" --token {token}") } else { String::new() };
+    format!("{TOKEN_VARIABLE}={token} pgherd join {arguments}{option}")
+}
+
 /// The status code for a group or site that is missing or does not fit. The text names the next step.
 pub const WRONG_GROUP: u16 = 412;
 

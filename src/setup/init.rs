@@ -1,11 +1,12 @@
 //! `pgherd init`: creates a cluster on this host.
 
+use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
 
 use serde_json::{Map, Value};
 
 use pgherd_agent::commands::cli::{HostArgs, InitArgs};
-use pgherd_api::invitation::{Authority, TOKEN_VARIABLE};
+use pgherd_api::invitation::{Authority, join_command};
 use pgherd_cluster::citus::COORDINATOR;
 use pgherd_cluster::operations::invitations::{USUAL_SECONDS, USUAL_USES};
 use pgherd_cluster::sites::SITES;
@@ -214,7 +215,7 @@ async fn invite(places: &Places, local: &LocalConfig, option: &str) -> Result<()
     let address = shell_quote(local.restapi.connect_address.trim_end_matches(":8008"));
     let dir = if places.dir.is_some() { " --dir DIR" } else { "" };
     say(&format!("\nRun this on up to {USUAL_USES} other hosts within an hour. Keep it secret until then:"));
-    say(&format!("{TOKEN_VARIABLE}={token} pgherd join {address}{option}{dir}"));
+    say(&join_command(&token, &format!("{address}{option}{dir}"), !std::io::stdout().is_terminal()));
     Ok(())
 }
 

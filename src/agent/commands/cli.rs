@@ -201,6 +201,8 @@ pub struct JoinArgs {
     /// The token of the invitation; other users can see an argument, so prefer the variable. Without one, a terminal
     /// asks for it
     #[arg(long, value_name = "TOKEN", env = "PGHERD_TOKEN", hide_env_values = true, allow_hyphen_values = true)]
+    // A script may add the option to a printed line that has it already.
+    #[arg(overrides_with = "token")]
     pub token: Option<String>,
     /// A file with the token
     #[arg(long, value_name = "FILE", conflicts_with = "token")]

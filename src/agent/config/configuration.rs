@@ -259,6 +259,7 @@ pub(crate) fn merge(path: Option<&Path>, environment: &BTreeMap<String, String>)
     let files = texts(path, environment)?;
     let mut merged = overlay::assemble(&files, environment).map_err(|error| chain(&error))?;
     merged.findings.extend(files.iter().filter_map(|(name, text)| exposed_secrets(name, text)));
+    merged.findings.extend(super::stanza_in_use::keep(&mut merged.document));
     merged.findings.extend(replaceable_data_dir(&merged.document));
     merged.findings.extend(ignored::in_file(&merged.document).into_iter().map(|it| it.located(&merged.origins)));
     merged.findings.extend(ignored::in_environment(environment, !files.is_empty()));

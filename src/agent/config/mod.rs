@@ -7,3 +7,4 @@ pub(super) mod named_files;
 pub(super) mod reload;
 pub(super) mod rotating;
 pub(super) mod settings;
+mod stanza_in_use;

@@ -12,7 +12,7 @@ use crate::through_members::ThroughMembers;
 use crate::{Context, CtlError, Exit};
 use pgherd_answers::documents::{Invitation, InvitationList, OpenInvitation};
 use pgherd_answers::render::{Format, operations as render, pgherdctl};
-use pgherd_api::invitation::{Authority, TOKEN_VARIABLE};
+use pgherd_api::invitation::{Authority, TOKEN_VARIABLE, join_command};
 use pgherd_cluster::operations::invitations::{InvitationRecord, MAX_USES, USUAL_SECONDS, USUAL_USES};
 use pgherd_cluster::{ClusterView, Operation, OperationOutcome, OperationResult, Operations};
 use pgherd_config::backup::shell_quote;
@@ -130,7 +130,7 @@ async fn invite(
         Some(site) => {
             format!("{TOKEN_VARIABLE}={token} pgherd init {} --standby-of {member} --site {site}", shell_quote(name))
         }
-        None => format!("{TOKEN_VARIABLE}={token} pgherd join {member}{group}"),
+        None => join_command(&token, &format!("{member}{group}"), !context.ui.terminals().output),
     };
     let text = match context.extended.format {
         None | Some(Format::Pretty) => pgherdctl::field(&command),

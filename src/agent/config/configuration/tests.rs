@@ -307,3 +307,27 @@ fn the_last_secret_stays_in_force_when_its_file_cannot_be_used() {
     assert_eq!(passwords(&files), ["rest 2", "rep 2"]);
     assert!(files.file_status().unusable_secrets.is_empty());
 }
+
+#[test]
+fn a_citus_member_keeps_the_stanza_that_has_its_backups() {
+    const SERVER: &str = "data/postgresql.conf";
+    for (file, line, setting, stanza) in [
+        (SERVER, "archive_command = 'pgbackrest --config=x --stanza=demo archive-push %p'", "", "demo"),
+        (SERVER, "archive_command = 'sh archive demo archive-push %p'", "", "demo"),
+        ("data.pgbackrest/pgbackrest.conf", "[demo]", "", "demo"),
+        ("data.pgbackrest/pgbackrest.conf", "[demo]", "stanza: own", "own"),
+        (SERVER, "archive_command = 'pgbackrest --stanza=demo-1 archive-push %p'", "", "demo-1"),
+        (SERVER, "archive_command = 'pgbackrest --stanza=old-demo archive-push %p'", "", "demo-1"),
+        (SERVER, "", "", "demo-1"),
+    ] {
+        let (dir, path) = written(NODE);
+        let more = format!(
+            "citus: {{group: 1, database: app}}\nbackup: {{engine: pgbackrest, repository: /backups, {setting}}}"
+        );
+        fs::write(&path, NODE.replace("/nowhere", &dir.path().display().to_string()) + &more).unwrap();
+        let file = dir.path().join(file);
+        fs::create_dir(file.parent().unwrap()).unwrap();
+        fs::write(file, format!("{}{line}\n", pgherd_config::places::HEADER)).unwrap();
+        assert_eq!(read(&path).local().backup.as_ref().unwrap().stanza, stanza, "{line}");
+    }
+}

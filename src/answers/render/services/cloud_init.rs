@@ -25,7 +25,9 @@ pub fn configuration(files: &[MachineFile]) -> String {
         "runcmd": ["systemctl enable --now pgherd-up"],
     });
     format!(
-        "#cloud-config\n# For an image with pgherd, PostgreSQL, etcd and pgBackRest. Keep it secret: it has the fleet's key.\n{}",
+        "#cloud-config\n# For an image with pgherd, PostgreSQL, etcd and pgBackRest.\n\
+         # Keep it secret: it gives full control. It has the fleet's key, and any keys of the repository and\n\
+         # passphrase of the backups that the fleet's file names. Every process on a machine can usually fetch it.\n{}",
         yaml::write(&document, false).trim_end()
     )
 }
