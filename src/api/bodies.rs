@@ -13,6 +13,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::permissions::Route;
 use super::request::RequestBody;
 use super::wire::ApiResponse;
+use pgherd_cluster::guards::MAX_CONFIG_BYTES;
 
 /// A body up to this size does not count towards the limit, so that requests from members are always read.
 const SMALL_BODY: usize = 4 << 10;
@@ -35,7 +36,7 @@ pub struct BodyLimits {
 
 impl Default for BodyLimits {
     fn default() -> Self {
-        Self { time: Duration::from_secs(10), length: 64 << 10, document: 3 << 19, memory: 2 << 20 }
+        Self { time: Duration::from_secs(10), length: 64 << 10, document: MAX_CONFIG_BYTES, memory: 2 << 20 }
     }
 }
 

@@ -10,6 +10,7 @@ use serde_json::{Map, Value};
 
 use pgherd_cluster::access::{AccessRole, Logins, NamedLogin, Requester};
 use pgherd_cluster::etcd_state::EtcdState;
+use pgherd_cluster::guards::DocumentRefusal;
 use pgherd_cluster::{FailoverKey, Version};
 use pgherd_dcs::DcsError;
 
@@ -98,6 +99,8 @@ pub enum Written {
     Absent(String),
     /// 403: this client may not do that.
     Forbidden(String),
+    /// 400, 409 or 413: no client may write this document.
+    Refused(DocumentRefusal),
 }
 
 /// The sorted durations of some reads and conditional writes.

@@ -76,6 +76,7 @@ pub(super) async fn write(node: &dyn RestBackend, request: &ApiRequest, client: 
         Written::Conflict(why) => ApiResponse::text(StatusCode::CONFLICT, why),
         Written::Absent(why) => ApiResponse::text(StatusCode::NOT_FOUND, why),
         Written::Forbidden(why) => ApiResponse::text(StatusCode::FORBIDDEN, why),
+        Written::Refused(why) => why.into(),
     })
 }
 

@@ -10,6 +10,7 @@ use super::request::ApiRequest;
 use super::rest_backend::{CommandReply, NodeCommand, OperationCommand, RestBackend, RunSelector};
 use super::wire::ApiResponse;
 use pgherd_cluster::backup::{BackupKind, BackupRequestId};
+use pgherd_cluster::guards::{MAX_ID, is_id};
 use pgherd_cluster::operations::order::{Order, OrderTerms};
 use pgherd_cluster::operations::running::Run;
 use pgherd_cluster::restore::{RestorePoint, RestoreTarget};
@@ -22,9 +23,6 @@ const TERMS: [&str; 5] = ["id", "actor", "reason", "hold", "force"];
 /// The other fields of `POST /backup` that are no target.
 const BESIDE_TARGET: [&str; 10] =
     ["do", "dry_run", "timeline", "backup", "tables", "schema", "whole", "dbname", "into", "into_database"];
-
-/// Maximum length of an ID that a client chooses.
-const MAX_ID: usize = 40;
 
 type Parsed = Result<OperationCommand, ApiResponse>;
 type Answered = Result<ApiResponse, ApiResponse>;
@@ -43,12 +41,6 @@ fn parse_order(body: &Map<String, Value>) -> Result<Order, ApiResponse> {
         order.selection.check().map_err(wrong)?;
     }
     Ok(order)
-}
-
-/// Whether a client may choose this ID.
-pub(super) fn is_id(id: &str) -> bool {
-    let is_plain = id.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
-    is_plain && (1..=MAX_ID).contains(&id.len()) && !id.starts_with('-')
 }
 
 /// Reads the body of `POST /operations`.

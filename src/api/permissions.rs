@@ -8,7 +8,7 @@ use super::requests::HandoverKind;
 use super::rest_backend::{OperationCommand, RestBackend, RunSelector};
 use pgherd_cluster::access::AccessRole::{self, Administer, Look, Operate};
 use pgherd_cluster::operations::order::Order;
-use pgherd_cluster::{ClusterView, FailoverKey};
+use pgherd_cluster::{ClusterView, FailoverKey, MemberName};
 use pgherd_config::PAUSE_UNTIL;
 
 /// All endpoints.
@@ -237,8 +237,11 @@ pub(super) fn role_for_patch(patch: &Map<String, Value>) -> AccessRole {
     if patch.keys().all(|key| key == "pause" || key == PAUSE_UNTIL) { Operate } else { Administer }
 }
 
-/// A request that does not name the present leader acts as a failover.
+/// A request that does not name the present leader acts as a failover. To replace the request for a failover that has
+/// not happened yet needs the same role.
 pub(super) fn role_for_handover(request: &FailoverKey, view: Option<&ClusterView>) -> AccessRole {
-    let names_leader = request.leader.as_ref().zip(view).is_some_and(|(name, view)| view.has_lock(name));
-    if request.is_blank() || names_leader { Operate } else { Administer }
+    let leads = |name: &Option<MemberName>| name.as_ref().zip(view).is_some_and(|(name, view)| view.has_lock(name));
+    let replaced = view.and_then(ClusterView::failover_request);
+    let ends_failover = replaced.is_some_and(|it| !it.is_switchover() && !leads(&it.candidate));
+    if (request.is_blank() || leads(&request.leader)) && !ends_failover { Operate } else { Administer }
 }

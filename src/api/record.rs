@@ -12,6 +12,7 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use pgherd_cluster::access::{AccessRole, Requester};
+use pgherd_cluster::guards::is_id;
 use pgherd_cluster::operations::order::OrderTerms;
 use pgherd_cluster::operations::refusal::RefusalCode;
 use pgherd_cluster::operations::{EDIT_CONFIG, REFUSED};
@@ -160,7 +161,7 @@ fn begin(
         return None;
     }
     // A run has the ID of its entry.
-    let id = named.filter(|id| is_order && orders::is_id(id) && operations.get(id).is_none());
+    let id = named.filter(|id| is_order && is_id(id) && operations.get(id).is_none());
     let entry = Operation { id: id.unwrap_or(&entry.id).clone(), requests: vec![origin.line.clone()], ..entry.clone() };
     operations.put(entry.clone());
     Some(entry)

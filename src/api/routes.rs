@@ -7,11 +7,12 @@ use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 
 use pgherd_cluster::access::AccessRole;
+use pgherd_cluster::guards::check_config;
 use pgherd_cluster::operations::order::OrderTerms;
 use pgherd_cluster::operations::refusal::RefusalCode;
 use pgherd_cluster::sites::SITES;
 use pgherd_cluster::tags::is_truthy;
-use pgherd_cluster::{ClusterView, MemberName, PostgresState, Role};
+use pgherd_cluster::{ClusterView, FailoverKey, MemberName, PostgresState, Role};
 use pgherd_config::{PAUSE_UNTIL, merge};
 use pgherd_dcs::DcsError;
 use pgherd_io::web_page;
@@ -26,7 +27,7 @@ use super::metrics;
 use super::orders;
 use super::permissions::{Endpoint, role_for_command, role_for_handover, role_for_patch};
 use super::request::{ApiRequest, RequestBody};
-use super::requests::{HandoverKind, RestartOrder, parse_reinitialize, parse_restart, parse_schedule};
+use super::requests::{HandoverKind, RestartOrder, parse_handover, parse_reinitialize, parse_restart, parse_schedule};
 use super::rest_backend::{CommandReply, FailsafeRefusal, FailsafeRequest, NodeCommand, NodeFacts, RestBackend};
 use super::sites;
 use super::snapshot::{settings, with_status_snapshot};
@@ -43,6 +44,13 @@ pub(super) fn role_for_body(node: &dyn RestBackend, request: &ApiRequest) -> Opt
     if request.endpoint() == Endpoint::WriteFailover {
         let Versioned { value, .. } = request.body.parse().ok()?;
         return Some(role_for_handover(&value, node.snapshot().as_deref()));
+    }
+    if request.endpoint() == Endpoint::Handover(HandoverKind::Switchover) {
+        let body = request.body.required().ok()?;
+        let (_, key) = parse_handover(HandoverKind::Switchover, &body, false, request.now_ms).ok()?;
+        // The handler refuses an immediate request that names another leader, as Patroni does.
+        let key = if key.scheduled_at.is_some() { key } else { FailoverKey::default() };
+        return Some(role_for_handover(&key, node.snapshot().as_deref()));
     }
     Some(role_for_command(node, &orders::command(request)?.ok()?))
 }
@@ -327,7 +335,7 @@ async fn patch_config(node: &dyn RestBackend, request: &ApiRequest) -> Result<Ap
     };
     let mut document = present.clone();
     if merge::patch(&mut document, &patch) {
-        sites::check_edit(present, &document)?;
+        check_config(Some(present), &document)?;
         match node.write_config(&document, Some(config.version)).await {
             Ok(true) => {}
             Ok(false) | Err(_) => return Err(ApiResponse::error_page(StatusCode::CONFLICT)),
@@ -342,7 +350,7 @@ async fn put_config(node: &dyn RestBackend, body: &RequestBody) -> Result<ApiRes
     let view = load(node).await?;
     let is_same = |present: &Map<String, Value>| merge::equal(&present.clone().into(), &document.clone().into());
     if !view.config_document().is_some_and(is_same) {
-        view.config_document().map_or(Ok(()), |present| sites::check_edit(present, &document))?;
+        check_config(view.config_document(), &document)?;
         // An unconditional write could bring an earlier term back.
         let expected = view.config.as_ref().filter(|_| document.contains_key(SITES)).map(|config| config.version);
         match node.write_config(&document, expected).await {

@@ -8,6 +8,7 @@ use hyper::StatusCode;
 use serde_json::{Map, Value};
 use tokio::time::Instant;
 
+use pgherd_cluster::guards::check_failover;
 use pgherd_cluster::operations::refusal::{RefusalCode, RequestRefusal};
 use pgherd_cluster::{ClusterView, FailoverKey, Member, MemberName, PeerAnswer};
 use pgherd_config::{Dynamic, SynchronousMode};
@@ -50,6 +51,7 @@ async fn try_execute(
     now_ms: i64,
 ) -> Result<ApiResponse, ApiResponse> {
     let (kind, request) = parse_handover(requested, body, dynamic.pause, now_ms)?;
+    check_failover(&request)?;
     log_request(requested, kind, &request);
     if request.scheduled_at.is_none() {
         let refused = |why| ApiResponse::refusal(StatusCode::PRECONDITION_FAILED, why);

@@ -7,6 +7,7 @@ use serde::Serialize;
 use serde_json::ser::{Formatter, Serializer};
 
 use super::refusal_codes;
+use pgherd_cluster::guards::DocumentRefusal;
 use pgherd_cluster::operations::refusal::{RefusalCode, RequestRefusal};
 
 /// Formats JSON like Python's `json.dumps`: one line, `, ` and `: ` as separators, non-ASCII characters escaped.
@@ -81,6 +82,17 @@ pub enum ResponseShape {
         /// The reason phrase, which the page contains, too.
         reason: String,
     },
+}
+
+impl From<DocumentRefusal> for ApiResponse {
+    fn from(refusal: DocumentRefusal) -> Self {
+        let (status, why) = match refusal {
+            DocumentRefusal::Invalid(why) => (StatusCode::BAD_REQUEST, why),
+            DocumentRefusal::TooLarge(why) => (StatusCode::PAYLOAD_TOO_LARGE, why),
+            DocumentRefusal::OfSites(why) => (StatusCode::CONFLICT, why),
+        };
+        Self::refusal(status, RefusalCode::InvalidDocument.saying(why))
+    }
 }
 
 impl ApiResponse {

@@ -11,6 +11,7 @@ pub mod backup;
 #[doc(hidden)]
 pub mod builder;
 pub mod citus;
+pub mod command_roles;
 mod commit_wait;
 pub mod config_change;
 pub mod copying;
@@ -20,6 +21,7 @@ pub mod faulty_setting;
 #[cfg(any(test, feature = "testing"))]
 pub mod fixtures;
 pub mod fleet;
+pub mod guards;
 pub mod hot_pages;
 mod instance;
 pub mod leader_change;

@@ -60,7 +60,7 @@ const MAX_MEMBERS: usize = 10;
 const MAX_STEPS: usize = 20;
 
 /// Maximum length of a member's name in bytes. A longer one can only be from a wrong request.
-const MAX_NAME: usize = 255;
+pub(crate) const MAX_NAME: usize = 255;
 
 /// A change of the leader belongs to a request that is at most this old. An older request without an outcome was never
 /// sent. Requests with a schedule may be older.
@@ -331,9 +331,11 @@ impl Operations {
             });
         }
         while self.0.len() > 1 && self.to_bytes().len() > MAX_BYTES {
-            // Refusals go first, then commands, and changes of the leader last.
+            // Refusals go first, then commands, then changes of the leader, and last the invitations that are open.
             // The last operation stays, because it may be new.
-            let least = (0..self.0.len() - 1).min_by_key(|at| kind(&self.0[*at]));
+            let last_invited = self.invitations().map(|(it, _)| it.at_ms / 1000).max().unwrap_or(0);
+            let is_open = |it: &Operation| it.invitation.as_ref().is_some_and(|record| record.is_open(last_invited));
+            let least = (0..self.0.len() - 1).min_by_key(|at| (is_open(&self.0[*at]), kind(&self.0[*at])));
             self.0.remove(least.unwrap_or(0));
         }
     }

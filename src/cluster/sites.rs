@@ -11,6 +11,7 @@ use serde_json::{Map, Value, json};
 use super::lsn::Lsn;
 use super::member::{Member, PGHERD_VERSION, parse_conn_url};
 use super::names::MemberName;
+use super::role::Role;
 use super::timeline::Timeline;
 use super::view::ClusterView;
 
@@ -304,6 +305,26 @@ impl ClusterView {
         let mut both = self.clone();
         SiteRecord::of(self).iter().for_each(|record| both.members.extend(record.other.as_members()));
         both
+    }
+
+    /// Whether `new` differs from this cluster's configuration as `invite`, `leave` and `forget` with `--site` change
+    /// it: the record comes or goes, and the cluster accepts writes afterwards only if it does so now.
+    pub fn is_pairing_step(&self, new: &Map<String, Value>) -> bool {
+        let Some(old) = self.config_document() else { return false };
+        match (SiteRecord::read(old), SiteRecord::read(new)) {
+            (Some(record), None) => {
+                // Without its record, a closed site would begin to write.
+                let has_primary = self.leader_member().is_some_and(|leader| leader.role() == Some(Role::Primary));
+                let is_open = has_primary && record.handing_over.is_none();
+                record.removed_from(old) == *new && (is_open || !record.writes())
+            }
+            (before, Some(record)) => {
+                let is_standby = old.get(STANDBY).is_some_and(super::tags::is_truthy);
+                let is_new = before.is_none_or(|before| !before.writes() && before.id != record.id);
+                record.applied_to(old) == *new && is_new && record.writes() != is_standby
+            }
+            (None, None) => false,
+        }
     }
 }
 

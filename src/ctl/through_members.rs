@@ -137,7 +137,11 @@ impl ThroughMembers {
         self.read::<Versioned<Value>>(DcsRead::Runs).await?;
         let url = &self.urls[self.preferred.load(Ordering::Relaxed) % self.urls.len()];
         match send(&self.client, url).await {
-            Ok(answer) if [200, 409].contains(&answer.status) => Ok(answer),
+            Ok(answer)
+                if [200, 409].contains(&answer.status) && answer.refusal != Some(RefusalCode::InvalidDocument) =>
+            {
+                Ok(answer)
+            }
             failed => Err(MemberFailure::of(url, failed)),
         }
     }

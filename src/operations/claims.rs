@@ -16,23 +16,32 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(300);
 
 /// The open run that has one of these claims, and whose owner lives.
 pub async fn holder(dcs: &dyn Dcs, claims: &[Claim]) -> Result<Option<Run>, DcsError> {
-    for run in dcs.read_runs().await?.iter() {
-        if is_held(dcs, run, claims).await? {
+    let holders = dcs.read_runs().await?.iter().filter(|run| run.holds(claims)).cloned().collect();
+    living_holder(dcs, holders, claims).await
+}
+
+/// Finds one of these runs that keeps one of these claims. All are watched at once, so their number costs no time.
+/// Ends the runs of a silent `pgherdctl`, which has no successor.
+pub(super) async fn living_holder(
+    dcs: &dyn Dcs,
+    mut seen: Vec<Run>,
+    claims: &[Claim],
+) -> Result<Option<Run>, DcsError> {
+    let began = Instant::now();
+    while !seen.is_empty() && began.elapsed() < SILENCE {
+        tokio::time::sleep(LOOK_INTERVAL).await;
+        let runs = dcs.read_runs().await?;
+        seen.retain(|run| runs.get(&run.id).is_some_and(|now| now.holds(claims)));
+        if let Some(run) = seen.iter().find(|run| runs.get(&run.id).is_some_and(|it| it.renewed_ms != run.renewed_ms)) {
             return Ok(Some(run.clone()));
         }
     }
-    Ok(None)
-}
-
-/// Whether a run keeps one of these claims. Ends the run of a silent `pgherdctl`, which has no successor.
-pub(super) async fn is_held(dcs: &dyn Dcs, run: &Run, claims: &[Claim]) -> Result<bool, DcsError> {
-    if !run.holds(claims) {
-        return Ok(false);
+    for run in seen.into_iter().filter(|run| run.owner.is_none()) {
+        if !end_unless_renewed(dcs, &run, &run.abandoned()).await? {
+            return Ok(Some(run));
+        }
     }
-    let Some(renewed) = next_write(dcs, run).await? else {
-        return Ok(run.owner.is_none() && !end_unless_renewed(dcs, run, &run.abandoned()).await?);
-    };
-    Ok(renewed.holds(claims))
+    Ok(None)
 }
 
 /// Ends a run with this outcome if its owner is silent. Returns whether that is so.

@@ -20,7 +20,7 @@ use pgherd_cluster::operations::running::{CANCELLED, RENEWAL, Run, RunOutcome, R
 use pgherd_dcs::{DcsError, update_runs};
 use pgherd_io::random;
 
-/// How many orders can wait for their turn.
+/// How many orders of one command can wait for their turn.
 const MAX_WAITING: usize = 8;
 
 /// How many ended runs are kept with their reports, and how many IDs of combined orders.
@@ -183,7 +183,8 @@ impl OperationQueue {
         let mut entries = self.entries.lock();
         let mut waiting = 0;
         for entry in entries.iter_mut().filter(|it| !it.has_begun && it.precedence_of(order) == Precedence::After) {
-            waiting += 1;
+            // Each command counts for itself, so that a lower role cannot use up the room of a higher one.
+            waiting += usize::from(entry.order.facts().command == order.facts().command);
             let is_new = entry.record.origin == RunOrigin::Ordered && entry.record.interruption().is_none();
             let Some(both) = entry.order.combined(order).filter(|_| is_new) else { continue };
             entry.record.with_run(|run| {

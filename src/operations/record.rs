@@ -170,21 +170,26 @@ impl RunRecord {
                     || (run.id != own.id && is_rival(run) && run.holds(&own.claims) && !lapsed.contains(&run.id))
             };
             let add = |runs: &mut Runs| {
-                let other = runs.iter().find(is_in_the_way).cloned();
-                if other.is_none() {
+                let others = Vec::from_iter(runs.iter().filter(is_in_the_way).cloned());
+                if others.is_empty() {
                     runs.put(own.clone());
                 }
-                other
+                others
             };
-            let Some(other) = limited(update_runs(&*self.store.dcs, add)).await.map_err(OpenError::Dcs)? else {
+            let others = limited(update_runs(&*self.store.dcs, add)).await.map_err(OpenError::Dcs)?;
+            let Some(first) = others.first().cloned() else {
                 self.is_stored.store(true, Ordering::Relaxed);
                 return Ok(());
             };
-            // A claim counts until it is seen to have ended.
-            if is_namesake(&other) || claims::is_held(&*self.store.dcs, &other, &own.claims).await.unwrap_or(true) {
+            lapsed.extend(others.iter().map(|run| run.id.clone()));
+            let holder = match others.iter().find(|run| is_namesake(run)) {
+                Some(namesake) => Some(namesake.clone()),
+                // A claim counts until it is seen to have ended.
+                None => claims::living_holder(&*self.store.dcs, others, &own.claims).await.unwrap_or(Some(first)),
+            };
+            if let Some(other) = holder {
                 return Err(OpenError::Conflict(Box::new(other)));
             }
-            lapsed.push(other.id);
         }
     }
 

@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
+use super::silent_runs::SilentRuns;
 use crate::config::configuration::ConfigFiles;
 use crate::shared_state::SharedState;
 use pgherd_api::gateway::{
@@ -17,6 +18,7 @@ use pgherd_api::gateway::{
 use pgherd_api::invitation::Authority;
 use pgherd_api::role_for_order;
 use pgherd_cluster::access::Requester;
+use pgherd_cluster::guards::{self, DocumentRefusal};
 use pgherd_cluster::operations::running::Runs;
 use pgherd_cluster::{Operations, printable};
 use pgherd_config::LocalConfig;
@@ -45,6 +47,7 @@ pub(crate) struct Gateway {
     connection: Mutex<Option<Connection>>,
     /// With the times at which their last read began and ended.
     logins: Mutex<(KnownLogins, Option<[Instant; 2]>)>,
+    silent_runs: parking_lot::Mutex<SilentRuns>,
 }
 
 fn location(local: &LocalConfig) -> ClusterLocation<'_> {
@@ -66,7 +69,7 @@ fn written(is_written: bool) -> Written {
 impl Gateway {
     pub(crate) fn new(files: &Arc<ConfigFiles>, shared: &Arc<SharedState>) -> Self {
         let (files, shared) = (Arc::clone(files), Arc::clone(shared));
-        Self { files, shared, connection: Mutex::default(), logins: Mutex::default() }
+        Self { files, shared, connection: Mutex::default(), logins: Mutex::default(), silent_runs: Default::default() }
     }
 
     pub(crate) async fn dcs(&self) -> Result<Arc<dyn Dcs>, DcsError> {
@@ -115,21 +118,45 @@ impl Gateway {
 
     async fn read_record(&self, key: RecordKey) -> Result<Value, DcsError> {
         let (bytes, version) = self.dcs().await?.read_record(key).await?;
+        if key == RecordKey::Runs {
+            self.silent_runs.lock().note(&Runs::read(&bytes));
+        }
         Ok(json!(Versioned { value: serde_json::from_slice::<Value>(&bytes).unwrap_or_default(), version }))
     }
 
-    /// `accept` gets the present and the proposed value, and returns the new one with what the log says of it.
+    /// The write is always conditional, so that the guard has seen the document that it replaces.
+    async fn write_config(&self, new: Versioned<Map<String, Value>>) -> Result<Written, DcsError> {
+        let dcs = self.dcs().await?;
+        let view = dcs.load().await?;
+        let version = view.config.as_ref().map(|config| config.version);
+        if new.version.is_some() && new.version != version {
+            return Ok(written(false));
+        }
+        match guards::check_config(view.config_document(), &new.value) {
+            Ok(()) => {}
+            Err(DocumentRefusal::OfSites(_)) if view.is_pairing_step(&new.value) => {}
+            Err(why) => return Ok(Written::Refused(why)),
+        }
+        dcs.write_config(&new.value, version).await.map(written)
+    }
+
+    /// `guard` and `accept` get the present and the proposed value. `accept` returns the new value, and lines for the
+    /// log.
     async fn write_record(
         &self,
         key: RecordKey,
         proposed: Versioned<Value>,
         client: &Verified,
+        guard: fn(&Value, &Value) -> Result<(), DocumentRefusal>,
         accept: impl FnOnce(&[u8], &[u8]) -> Result<(Vec<u8>, Vec<String>), String>,
     ) -> Result<Written, DcsError> {
         let dcs = self.dcs().await?;
         let (present, version) = dcs.read_record(key).await?;
         if version != proposed.version {
             return Ok(written(false));
+        }
+        if let Err(why) = guard(&serde_json::from_slice(&present).unwrap_or_default(), &proposed.value) {
+            return Ok(Written::Refused(why));
         }
         let (value, said) = match accept(&present, proposed.value.to_string().as_bytes()) {
             Ok(accepted) => accepted,
@@ -178,8 +205,11 @@ impl DcsGateway for Gateway {
     async fn write(&self, change: DcsWrite, client: &Verified) -> Result<Written, DcsError> {
         let (dcs, Verified { requester, role }) = (self.dcs().await?, client);
         match change {
-            DcsWrite::Config(new) => dcs.write_config(&new.value, new.version).await.map(written),
-            DcsWrite::Failover(new) => dcs.write_failover(&new.value, new.version).await.map(written),
+            DcsWrite::Config(new) => self.write_config(new).await,
+            DcsWrite::Failover(new) => match guards::check_failover(&new.value) {
+                Ok(()) => dcs.write_failover(&new.value, new.version).await.map(written),
+                Err(why) => Ok(Written::Refused(why)),
+            },
             DcsWrite::Operations(new) => {
                 let accept = |present: &[u8], proposed: &[u8]| {
                     let mut all = Operations::read(present);
@@ -194,15 +224,16 @@ impl DcsGateway for Gateway {
                     }
                     all.accept(&proposed, requester, *role).map(|said| (all.to_bytes(), said))
                 };
-                self.write_record(RecordKey::Operations, new, client, accept).await
+                self.write_record(RecordKey::Operations, new, client, guards::check_operations, accept).await
             }
             DcsWrite::Runs(new) => {
                 let accept = |present: &[u8], proposed: &[u8]| {
-                    let mut all = Runs::read(present);
-                    let said = all.accept(&Runs::read(proposed), requester, *role, role_for_order)?;
+                    let (mut all, proposed) = (Runs::read(present), Runs::read(proposed));
+                    all.give_up(&proposed, |run| self.silent_runs.lock().contains(run));
+                    let said = all.accept(&proposed, requester, *role, role_for_order)?;
                     Ok((all.to_bytes(), said))
                 };
-                self.write_record(RecordKey::Runs, new, client, accept).await
+                self.write_record(RecordKey::Runs, new, client, guards::check_runs, accept).await
             }
             DcsWrite::RemoveHost(name) => self.remove_host(&name).await.map_err(DcsError::unavailable),
             DcsWrite::IssueLogin(login) => Ok(match &self.files.local().restapi.authentication {

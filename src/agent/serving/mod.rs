@@ -13,3 +13,4 @@ pub(super) mod rest;
 pub(super) mod rest_backend;
 pub(super) mod server_health;
 pub(super) mod shared_load;
+mod silent_runs;

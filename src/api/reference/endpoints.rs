@@ -18,6 +18,7 @@ const INVALID_FIELD: (u16, &str) = (400, "A field is missing, unknown or invalid
 const INVALID_TIME: (u16, &str) = (422, "The time cannot be read, or is in the past.");
 const REFUSED: (u16, &str) = (409, "Refused; the body has the reason.");
 const DCS_REFUSES: (u16, &str) = (502, "The DCS has refused the change.");
+const OVER_LIMIT: (u16, &str) = (413, "The configuration would be too large, or is nested too deeply.");
 const DCS_SILENT: (u16, &str) = (503, "The DCS has not answered. The change may have been made.");
 const NEW_LEADER: (u16, &str) = (200, "Another member leads. The body names it; it may not be the candidate.");
 const NO_CANDIDATE: (u16, &str) = (412, "`leader` does not lead, or no candidate can take over.");
@@ -202,17 +203,18 @@ pub(super) fn describe(endpoint: Endpoint) -> RouteText {
             .json(&[])
             .statuses(&[
                 (200, "The body is the new configuration."),
-                (400, "The body is no JSON object or is empty, or `pause_until` has no offset."),
-                (409, "The configuration has changed meanwhile, or cannot be written."),
+                (400, "The body is no JSON object or is empty, `pause` is no boolean, or `pause_until` has no offset."),
+                (409, "The configuration has changed meanwhile or cannot be written, or the change concerns two sites."),
+                OVER_LIMIT,
                 INVALID_TIME,
                 (503, "The DCS cannot be read, or has no valid configuration."),
             ])
             .see("Configuration", "settings.md"),
         Endpoint::PutConfig => command("Replaces the whole dynamic configuration.")
-            .details("The body is the new configuration. Its values are not checked before they are written.")
+            .details("The body is the new configuration. Of its values, only `pause`, `pause_until` and `sites` are checked.")
             .body(&[])
             .json(&[])
-            .statuses(&[(200, "The body is the new configuration."), (502, "It cannot be written."), NO_DCS])
+            .statuses(&[(200, "The body is the new configuration."), (400, "The body is no JSON object or is empty, or a checked value has the wrong type."), (409, "The change concerns two sites."), OVER_LIMIT, (502, "It cannot be written."), NO_DCS])
             .see("Configuration", "settings.md"),
         Endpoint::Submit => command("Gives the leader the order for a long operation.")
             .details(

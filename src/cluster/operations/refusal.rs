@@ -54,6 +54,8 @@ pub enum RefusalCode {
     UnknownSite,
     /// The request has a field that the agent does not know.
     UnknownField,
+    /// The guard of a key has refused the document.
+    InvalidDocument,
     /// The client has not sent its password, because the connection has no TLS.
     PasswordWithheld,
     /// The user name or the password is wrong.

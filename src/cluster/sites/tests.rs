@@ -1,4 +1,6 @@
 use super::*;
+use crate::builder::ClusterBuilder;
+use crate::{ConfigKey, Version};
 
 /// The records of the site east, which writes, and of west. Each has one member.
 pub(crate) fn records() -> [SiteRecord; 2] {
@@ -70,4 +72,27 @@ fn sites_that_both_take_over_after_a_switchover_get_different_terms_and_timeline
         assert!(west.is_after(&handed) && east.is_after(&west));
     }
     assert_eq!((east.term, east.skipped), (3, Some(Timeline(203))));
+}
+
+#[test]
+fn pairing_and_separating_open_no_site_for_writes() {
+    let [east, west] = records();
+    let (plain, standby) = (Map::new(), object(json!({"standby_cluster": {"host": "x"}})));
+    let (writes, follows) = (east.applied_to(&plain), west.applied_to(&standby));
+    let promoted = west.with_term(SiteTerm { term: 2, writer: "west".to_owned(), ..SiteTerm::default() });
+    for (old, role, new, is_step) in [
+        (&plain, "primary", writes.clone(), true),
+        (&standby, "standby_leader", follows.clone(), true),
+        (&writes, "primary", plain.clone(), true),
+        (&follows, "standby_leader", west.removed_from(&follows), true),
+        (&writes, "standby_leader", plain.clone(), false),
+        (&writes, "primary", object(json!({"ttl": 9})), false),
+        (&follows, "standby_leader", plain.clone(), false),
+        (&follows, "standby_leader", promoted.applied_to(&follows), false),
+        (&standby, "standby_leader", east.applied_to(&standby), false),
+    ] {
+        let mut view = ClusterBuilder::new(&["a"]).member_field("a", "role", role.into()).build();
+        view.config = Some(ConfigKey { version: Version::default(), document: Some(old.clone()) });
+        assert_eq!(view.is_pairing_step(&new), is_step, "{role}: {old:?} to {new:?}");
+    }
 }

@@ -51,7 +51,7 @@ fn after_refusal(code: RefusalCode) -> Option<&'static str> {
         }
         RefusalCode::RoleTooLow => "use a login with that role; `pgherdctl login list` shows them",
         RefusalCode::NeedsCertificate => "set ctl.certfile and ctl.keyfile to one that the member accepts",
-        RefusalCode::UnknownSite | RefusalCode::UnknownField => return None,
+        RefusalCode::UnknownSite | RefusalCode::UnknownField | RefusalCode::InvalidDocument => return None,
     })
 }
 

@@ -20,7 +20,8 @@ use crate::{Context, CtlError, Exit};
 use pgherd_answers::answers::two_sites;
 use pgherd_answers::render::{diff, yaml};
 use pgherd_answers::view::{Demand, Groups};
-use pgherd_cluster::sites::{SiteRecord, refusal_of_edit};
+use pgherd_cluster::guards::check_config;
+use pgherd_cluster::sites::SiteRecord;
 use pgherd_cluster::{ClusterView, ConfigKey, Member, Operation, config_change};
 use pgherd_config::by_role::split_parameter;
 use pgherd_config::yaml::{self as yaml_text, YamlError};
@@ -218,7 +219,7 @@ impl Editing<'_> {
 
     /// Refuses what cannot be stored, not even with `--force`.
     fn check(&self, before: &Value, after: &Value) -> Result<(), CtlError> {
-        check_sites(before.as_object(), document(after)?)?;
+        check_document(before.as_object(), document(after)?)?;
         let rejected = rejected_by_patroni(before, after);
         if self.limits == TimingLimits::Pgherd || rejected.is_empty() {
             return Ok(());
@@ -402,9 +403,9 @@ fn document(after: &Value) -> Result<&Map<String, Value>, CtlError> {
         .ok_or_else(|| CtlError::new("the new configuration is not a YAML mapping").next("write lines like `ttl: 30`"))
 }
 
-fn check_sites(before: Option<&Map<String, Value>>, after: &Map<String, Value>) -> Result<(), CtlError> {
-    let refusal = before.and_then(|before| refusal_of_edit(before, after));
-    refusal.map_or(Ok(()), |why| Err(CtlError::new(why).next("leave these settings as `show-config` shows them")))
+fn check_document(before: Option<&Map<String, Value>>, after: &Map<String, Value>) -> Result<(), CtlError> {
+    check_config(before, after)
+        .map_err(|why| CtlError::new(why.to_string()).next("leave these settings as `show-config` shows them"))
 }
 
 pub(crate) async fn store(
@@ -417,7 +418,7 @@ pub(crate) async fn store(
     let dcs = context.dcs(name, groups)?;
     let what = format!("could not write the configuration of cluster {name}");
     let after = document(&change.after)?;
-    check_sites(key.document.as_ref(), after)?;
+    check_document(key.document.as_ref(), after)?;
     let changes = config_change::changes(&key.document.clone().unwrap_or_default(), after);
     record::begin(context, &dcs, Operation { config: Some(changes), ..Operation::default() }).await?;
     context.log.add(CommandEvent::Requested(format!("change of the configuration of cluster {name}")));

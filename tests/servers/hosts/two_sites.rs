@@ -3,6 +3,7 @@
 
 mod conditions;
 mod fixture;
+mod guards;
 mod losses;
 mod switchovers;
 mod upkeep;
