@@ -87,7 +87,10 @@ fn add_services(hosts: &mut Vec<(RotatingHost, Way)>, scope: &str, services: Ser
             hosts[place].0.name.clone_from(member);
         }
         let Some(ServiceReport { files, server_trusts, members }) = report.clone() else {
-            let why = "its service for etcd does not answer, or runs an earlier version of pgherd".to_owned();
+            let why = String::from(
+                "its service for etcd does not answer, or runs an earlier version of pgherd \
+                 (after an update, run `systemctl restart pgherd-etcd` there, on one host at a time)",
+            );
             match place {
                 Some(place) => hosts[place].0.report = hosts[place].0.report.clone().and(Err(why)),
                 None => hosts.push((host(&name, Err(why)), Way::Absent)),
