@@ -532,7 +532,8 @@ fn describe(error: &reqwest::Error) -> String {
     if causes.iter().any(is_informative) {
         causes.retain(is_informative);
     }
-    printable::without_error_numbers(&if causes.is_empty() { error.to_string() } else { causes.join(": ") })
+    let text = if causes.is_empty() { error.to_string() } else { causes.join(": ") };
+    tls::refusal::with_advice(printable::without_error_numbers(&text))
 }
 
 #[cfg(test)]

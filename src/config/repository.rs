@@ -36,6 +36,8 @@ pub struct Bucket {
     pub keys: Option<(Secret, Secret, Option<Secret>)>,
     /// The CA of the store, if the system does not know it.
     pub ca_file: Option<String>,
+    /// A directory with the certificates of such CAs.
+    pub ca_path: Option<String>,
     /// The store's certificate is checked.
     pub verifies_tls: bool,
 }
@@ -87,6 +89,7 @@ impl Repository {
             is_in_path,
             keys,
             ca_file,
+            ca_path: option("storage-ca-path").map(str::to_owned),
         })))
     }
 

@@ -62,5 +62,5 @@ pub(super) fn root_cause(error: &(dyn Error + 'static)) -> String {
     while let Some(source) = last.source() {
         last = source;
     }
-    last.to_string()
+    pgherd_io::tls::refusal::with_advice(last.to_string())
 }

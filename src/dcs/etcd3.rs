@@ -59,6 +59,7 @@ mod srv;
 mod watcher;
 
 pub(super) use access::read_tls;
+pub use connection::etcd_channel;
 pub(super) use srv::Srv;
 
 /// Maximum number of tries within one operation when the lease ends concurrently.

@@ -83,6 +83,7 @@ mod objects;
 mod observer;
 mod pod;
 mod requested_pause;
+mod transport;
 mod watcher;
 
 /// Maximum number of tries within one call when an object changes concurrently.

@@ -75,6 +75,7 @@ pub use connect::{
     Backend, check_support, check_tls, connect_as_member, connect_as_operator, open_catalog, open_health_check,
 };
 pub use error::DcsError;
+pub use etcd3::etcd_channel;
 pub use health::{HealthCheck, RequiredPermission, StoreHealth, StoreServer};
 pub use operations::{RecordKey, update_logins, update_operations, update_points, update_runs};
 pub use renewals::LastRenewal;

@@ -1,13 +1,13 @@
 //! Requests to etcd: the list of its servers, and the keys of the hosts.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::path::{Path, PathBuf};
+use std::error::Error as _;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use etcd_client::{
-    AlarmAction, AlarmOptions, AlarmType, Certificate, Client, CompactionOptions, Compare, CompareOp, ConnectOptions,
-    GetOptions, Identity, MemberAddOptions, PutOptions, ResponseHeader, TlsOptions, Txn, TxnOp,
+    AlarmAction, AlarmOptions, AlarmType, Channel, Client, CompactionOptions, Compare, CompareOp, GetOptions,
+    MemberAddOptions, PutOptions, ResponseHeader, Txn, TxnOp,
 };
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -17,6 +17,9 @@ use tokio::time::timeout;
 use super::version::EtcdVersion;
 use pgherd_cluster::rotation::{ArbiterOrder, ServiceReport};
 use pgherd_dcs::divergence::Applied;
+use pgherd_dcs::etcd_channel;
+use pgherd_io::failure::causes;
+use pgherd_io::tls::{self, Identity, Trust};
 
 /// Time limit for each request.
 const LIMIT: Duration = Duration::from_secs(2);
@@ -133,6 +136,13 @@ pub(super) struct ClientFiles {
     pub(super) key: PathBuf,
 }
 
+impl ClientFiles {
+    fn with<T>(&self, read: impl FnOnce(Trust<'_>, Option<Identity<'_>>) -> T) -> T {
+        let [ca, cert, key] = [&self.ca, &self.cert, &self.key].map(|path| path.to_string_lossy());
+        read(Trust::File(&ca), Some(Identity { cert: &cert, key: Some(&key), password: None }))
+    }
+}
+
 /// Connections to the servers.
 pub(super) struct Connections {
     files: ClientFiles,
@@ -144,20 +154,17 @@ impl Connections {
         Self { files, connections: Mutex::default() }
     }
 
-    /// Fails if this user cannot read the certificates.
+    /// Fails if this user cannot read or use the certificates.
     pub(super) fn check_files(&self) -> Result<(), String> {
-        let open = |path: &PathBuf| fs::File::open(path).map_err(|error| format!("{}: {error}", path.display()));
-        [&self.files.ca, &self.files.cert, &self.files.key].into_iter().try_for_each(|path| open(path).map(drop))
+        self.files.with(tls::client_config).map(drop).map_err(|error| error.to_string())
     }
 
     /// Reads the certificates again for each new connection, because they are renewed while the service runs.
     async fn connect(&self, url: &str) -> Result<Client, String> {
-        let read = |path: &Path| fs::read(path).map_err(|error| format!("{}: {error}", path.display()));
-        let ClientFiles { ca, cert, key } = &self.files;
-        let identity = Identity::from_pem(read(cert)?, read(key)?);
-        let tls = TlsOptions::new().ca_certificate(Certificate::from_pem(read(ca)?)).identity(identity);
-        let options = ConnectOptions::new().with_tls(tls).with_connect_timeout(LIMIT);
-        Client::connect([url], Some(options)).await.map_err(|error| format!("{url}: {error}"))
+        let tls = self.files.with(tls::client_config).map_err(|error| error.to_string())?;
+        Client::from_channel(Channel::Tonic(etcd_channel(url, tls, LIMIT)?), None)
+            .await
+            .map_err(|error| format!("{url}: {error}"))
     }
 
     /// Sends a request to this server.
@@ -181,6 +188,10 @@ impl Connections {
             None => self.connect(url).await?,
         };
         let answer = match timeout(limit, request(&mut client)).await {
+            // A status with a source is about the connection, and does not come from the server.
+            Ok(Err(etcd_client::Error::GRpcStatus(status))) if status.source().is_some() => {
+                Err(format!("{url}: {}", causes(&status).pop().unwrap_or_default()))
+            }
             Ok(answer) => answer.map_err(|error| format!("{url}: {error}")),
             Err(_) => Err(format!("{url}: no answer within {limit:?}")),
         };

@@ -3,6 +3,8 @@
 use std::error::Error;
 use std::iter::successors;
 
+use crate::tls::refusal::with_advice;
+
 /// A failed command: one sentence for the user, with the cause and the next step.
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
@@ -54,9 +56,11 @@ pub fn chain(error: &dyn Error) -> String {
 }
 
 /// Returns the texts of an error and of its causes. A cause that the text before it already ends with is left out,
-/// because some libraries repeat their source in their own text.
+/// because some libraries repeat their source in their own text. A refused certificate gets its next step.
 pub fn causes(error: &dyn Error) -> Vec<String> {
     let mut texts: Vec<String> = successors(Some(error), |error| (*error).source()).map(ToString::to_string).collect();
     texts.dedup_by(|cause, before| before.ends_with(cause.as_str()));
+    let last = texts.pop();
+    texts.extend(last.map(with_advice));
     texts
 }

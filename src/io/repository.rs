@@ -9,18 +9,24 @@ use futures::future::BoxFuture;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use nix::unistd::{Gid, Uid, geteuid, setfsgid, setfsuid};
 use object_store::aws::AmazonS3Builder;
+use object_store::client::{HttpClient, HttpConnector};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
-use object_store::{Certificate, ClientOptions, Error, ObjectStore, ObjectStoreExt as _, PutMode, RetryConfig};
+use object_store::{ClientConfigKey, ClientOptions, Error, ObjectStore, ObjectStoreExt as _, PutMode, RetryConfig};
+use rustls::ClientConfig;
 use tokio::sync::{Semaphore, oneshot};
 
 use super::failure::chain;
-use super::{files, tls};
+use super::tls::{self, TlsError, Trust};
 use pgherd_config::repository::{Bucket, Repository};
 
 /// The time limit of a call.
 const LIMIT: Duration = Duration::from_secs(10);
+
+/// The time limits for a connection to the store, and to the service that has the keys of a machine's role.
+const CONNECT_LIMIT: Duration = Duration::from_secs(5);
+const METADATA_CONNECT_LIMIT: Duration = Duration::from_secs(1);
 
 /// The time limit for moving a directory of an object store, file by file, and how many files move at once.
 const MOVE_LIMIT: Duration = Duration::from_secs(600);
@@ -166,21 +172,47 @@ async fn in_directory<T: Send + 'static>(root: PathBuf, work: Work<T>) -> Result
     receiver.await.map_err(|error| error.to_string())?
 }
 
+/// As for pgBackRest, `ca_file` and `ca_path` add up, and replace the CAs of the system.
+fn tls_of(bucket: &Bucket) -> Result<ClientConfig, TlsError> {
+    let origin = match bucket.ca_file.as_ref().or(bucket.ca_path.as_ref()) {
+        _ if !bucket.verifies_tls => return tls::client_config(Trust::Insecure, None),
+        None => return tls::client_config(Trust::System, None),
+        Some(origin) => origin,
+    };
+    let mut trusted = bucket.ca_file.as_deref().map(tls::read_certificates).transpose()?.unwrap_or_default();
+    trusted.extend(bucket.ca_path.as_deref().into_iter().flat_map(tls::certificates_in));
+    if trusted.is_empty() {
+        return Err(TlsError::NoRoots(format!("{origin} is no directory with readable PEM files; correct `ca_path`")));
+    }
+    tls::client_config(Trust::Certificates(&trusted, origin), None)
+}
+
+/// Creates the library's HTTP clients with pgherd's rules for certificates.
+#[derive(Debug)]
+struct StoreConnector(ClientConfig);
+
+impl HttpConnector for StoreConnector {
+    fn connect(&self, options: &ClientOptions) -> Result<HttpClient, Error> {
+        let is_for_metadata = options.get_config_value(&ClientConfigKey::AllowHttp).is_some_and(|it| it == "true");
+        let client = reqwest::Client::builder()
+            .tls_backend_preconfigured(self.0.clone())
+            .user_agent(concat!("pgherd/", env!("CARGO_PKG_VERSION")))
+            .https_only(!is_for_metadata)
+            .connect_timeout(if is_for_metadata { METADATA_CONNECT_LIMIT } else { CONNECT_LIMIT })
+            .build();
+        client.map(HttpClient::new).map_err(|error| Error::Generic { store: "S3", source: error.into() })
+    }
+}
+
 fn connect(bucket: &Bucket) -> Result<Store, String> {
     tls::install_provider();
-    let mut client = ClientOptions::new().with_allow_invalid_certificates(!bucket.verifies_tls);
-    if let Some(path) = &bucket.ca_file {
-        let text = files::read_small(path.as_ref()).map_err(|error| format!("{path}: {error}"))?;
-        let certificates = Certificate::from_pem_bundle(text.as_bytes()).map_err(|error| format!("{path}: {error}"))?;
-        client = certificates.into_iter().fold(client, ClientOptions::with_root_certificate);
-    }
     let mut builder = AmazonS3Builder::new()
         .with_bucket_name(&bucket.name)
         .with_region(&bucket.region)
         .with_endpoint(&bucket.url)
         .with_virtual_hosted_style_request(!bucket.is_in_path)
         .with_disable_bulk_delete(true)
-        .with_client_options(client)
+        .with_http_connector(StoreConnector(tls_of(bucket).map_err(|error| error.to_string())?))
         .with_retry(RetryConfig { max_retries: 2, retry_timeout: LIMIT, ..RetryConfig::default() });
     // Only without keys does the client ask the machine's metadata service.
     if let Some((id, secret, token)) = &bucket.keys {

@@ -1,4 +1,5 @@
-//! TLS with rustls and ring: builds client and server configurations from PEM files.
+//! TLS with rustls and ring: builds client and server configurations from PEM files. Every client of
+//! pgherd gets its configuration here, so all accept the same certificates.
 //!
 //! rustls refuses a certificate that is its own CA. Small clusters often use exactly that: one self-signed certificate
 //! that every member trusts. This module accepts such a certificate if it is byte for byte one of the trusted
@@ -11,13 +12,14 @@ pub mod host_files;
 mod p521;
 pub mod presented;
 mod private_key;
+pub mod refusal;
 mod servers;
 
 use std::fs::File;
 use std::io::Read as _;
 use std::sync::{Arc, OnceLock};
 
-use rustls::client::danger::HandshakeSignatureValid;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, UnixTime};
@@ -26,7 +28,7 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{
     CipherSuite, ClientConfig, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, ServerConfig,
-    SignatureScheme,
+    SignatureScheme, SupportedProtocolVersion,
 };
 
 use certificate::{ChainVerifier, Side};
@@ -93,6 +95,90 @@ pub enum Trust<'a> {
     AnyName(Option<&'a str>),
     /// Servers with a certificate that one of these files verifies. The server's name is not checked.
     AnyNameOf(&'a [&'a str]),
+    /// Like `File`, but it is read again for each connection. While that fails, the last content counts.
+    RenewedFile(&'a str),
+    /// Servers with a certificate that these verify. The text says where they come from.
+    Certificates(&'a [CertificateDer<'static>], &'a str),
+}
+
+impl Trust<'_> {
+    /// Reads the trusted certificates.
+    pub fn verifier(self) -> Result<Arc<dyn ServerCertVerifier>, TlsError> {
+        Ok(match self {
+            Self::Insecure => Arc::new(InsecureVerifier),
+            Self::File(path) => ServerTrust::file(path)?.verifier(),
+            Self::Text(text) => {
+                let pem = Pem::new("ctl.authority", text);
+                ServerTrust::of(pem.certificates()?, &pem.origin)?.verifier()
+            }
+            Self::System => ServerTrust::system().verifier(),
+            Self::AnyName(Some(path)) => ServerTrust::file(path)?.for_any_name().verifier(),
+            Self::AnyName(None) => ServerTrust::system().for_any_name().verifier(),
+            Self::AnyNameOf(paths) => ServerTrust::files(paths)?.for_any_name().verifier(),
+            Self::RenewedFile(path) => ServerTrust::renewing_verifier(path)?,
+            Self::Certificates(trusted, origin) => ServerTrust::of(trusted.to_vec(), origin)?.verifier(),
+        })
+    }
+}
+
+/// The content of a file or of a setting with certificates or a key. It may be secret, so it has no `Debug`.
+pub struct Pem {
+    /// The file or the setting, for errors.
+    origin: String,
+    bytes: Vec<u8>,
+}
+
+impl Pem {
+    /// `origin`: where the content comes from, for errors.
+    pub fn new(origin: &str, bytes: impl Into<Vec<u8>>) -> Self {
+        Self { origin: origin.to_owned(), bytes: bytes.into() }
+    }
+
+    /// Reads a file.
+    pub fn read(path: &str) -> Result<Self, TlsError> {
+        let mut content = Vec::new();
+        let read = File::open(path).and_then(|file| file.take(MAX_FILE_BYTES).read_to_end(&mut content));
+        read.map(|_| Self::new(path, content)).map_err(|source| TlsError::Read { path: path.to_owned(), source })
+    }
+
+    /// The text without what editors add: byte order marks, empty lines, and blanks around lines.
+    fn text(&self) -> String {
+        let text = String::from_utf8_lossy(&self.bytes);
+        let lines = text.split(['\r', '\n', '\u{feff}']).map(str::trim).filter(|line| !line.is_empty());
+        lines.flat_map(|line| [line, "\n"]).collect()
+    }
+
+    fn error(&self, problem: String) -> TlsError {
+        TlsError::Content { path: self.origin.clone(), problem }
+    }
+
+    /// All certificates, at least one.
+    pub fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+        let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(self.text().as_bytes()).collect();
+        let damaged = "not a PEM file of certificates: one is damaged or incomplete; copy it again";
+        let found = found.map_err(|_| self.error(damaged.to_owned()))?;
+        if found.is_empty() {
+            return Err(self.error("no certificate in it; it must be in PEM form, as ASCII or UTF-8".to_owned()));
+        }
+        Ok(found)
+    }
+
+    /// This certificate chain with its key. Fails if they do not match.
+    pub fn with_key(&self, key: &Self, password: Option<&str>) -> Result<CertifiedKey, TlsError> {
+        let chain = self.certificates()?;
+        let signer = provider().key_provider.load_private_key(private_key::parse(key, password)?).map_err(|error| {
+            key.error(format!("the private key cannot be used ({error}); use RSA with 2048 to 4096 bits, or ECDSA"))
+        })?;
+        let certified = certificate::public_key(&chain[0]);
+        let certified = certified.map_err(|source| TlsError::Unusable { path: self.origin.clone(), source })?;
+        if signer.public_key().is_some_and(|own| own != certified) {
+            return Err(key.error(format!(
+                "the private key does not belong to the certificate {}; name the key of the first certificate there",
+                self.origin
+            )));
+        }
+        Ok(CertifiedKey::new(chain, signer))
+    }
 }
 
 /// A certificate and its key, as files.
@@ -159,29 +245,24 @@ fn standard_name(suite: CipherSuite) -> String {
 
 /// Creates a client's configuration.
 pub fn client_config(trust: Trust<'_>, identity: Option<Identity<'_>>) -> Result<ClientConfig, TlsError> {
-    let verifier = match trust {
-        Trust::Insecure => Arc::new(InsecureVerifier),
-        Trust::File(path) => ServerTrust::file(path)?.verifier(),
-        Trust::Text(text) => {
-            let setting = "ctl.authority";
-            ServerTrust::of(parse_certificates(setting, text.as_bytes())?, setting)?.verifier()
-        }
-        Trust::System => ServerTrust::system().verifier(),
-        Trust::AnyName(Some(path)) => ServerTrust::file(path)?.for_any_name().verifier(),
-        Trust::AnyName(None) => ServerTrust::system().for_any_name().verifier(),
-        Trust::AnyNameOf(paths) => ServerTrust::files(paths)?.for_any_name().verifier(),
-    };
+    client_config_of(trust.verifier()?, identity.map(read_identity).transpose()?, rustls::DEFAULT_VERSIONS)
+}
+
+/// Creates a client's configuration from parts that were read already.
+pub fn client_config_of(
+    verifier: Arc<dyn ServerCertVerifier>,
+    identity: Option<CertifiedKey>,
+    versions: &[&'static SupportedProtocolVersion],
+) -> Result<ClientConfig, TlsError> {
     let builder = ClientConfig::builder_with_provider(provider())
-        .with_safe_default_protocol_versions()
+        .with_protocol_versions(versions)
         .map_err(|source| TlsError::Unusable { path: "(none)".into(), source })?
         .dangerous()
         .with_custom_certificate_verifier(verifier);
-    match identity {
-        None => Ok(builder.with_no_client_auth()),
-        Some(identity) => {
-            Ok(builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(read_identity(identity)?))))
-        }
-    }
+    Ok(match identity {
+        None => builder.with_no_client_auth(),
+        Some(identity) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity))),
+    })
 }
 
 /// Creates a server's settings. `suites` are the standard names of the cipher suites to offer; `None`: all.
@@ -207,26 +288,15 @@ pub fn server_config(
     Ok(ServerTls { config: Arc::new(builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(key)))), clients })
 }
 
-fn read(path: &str) -> Result<Vec<u8>, TlsError> {
-    let mut content = Vec::new();
-    let read = File::open(path).and_then(|file| file.take(MAX_FILE_BYTES).read_to_end(&mut content));
-    read.map(|_| content).map_err(|source| TlsError::Read { path: path.to_owned(), source })
-}
-
 /// Reads all certificates in a PEM file.
 pub fn read_certificates(path: &str) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    parse_certificates(path, &read(path)?)
+    Pem::read(path)?.certificates()
 }
 
-/// `path`: where the text comes from, for errors.
-fn parse_certificates(path: &str, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let content = |problem: String| TlsError::Content { path: path.to_owned(), problem };
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
-    let found = found.map_err(|error| content(format!("not a PEM file of certificates ({error})")))?;
-    if found.is_empty() {
-        return Err(content("no certificate in it; it must be in PEM form".to_owned()));
-    }
-    Ok(found)
+/// Reads the certificates in the files of a directory. Like OpenSSL, it skips what cannot be read.
+pub(crate) fn certificates_in(directory: &str) -> Vec<CertificateDer<'static>> {
+    let paths = std::fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
+    paths.filter(|path| path.is_file()).filter_map(|path| read_certificates(path.to_str()?).ok()).flatten().collect()
 }
 
 /// When the certificates in a PEM file expire, in seconds since the epoch: the first one of a chain, the last one of a
@@ -263,20 +333,7 @@ pub fn ca_verifies(ca: &str, cert: &str) -> Result<bool, TlsError> {
 
 /// Reads a certificate chain with its key. Fails if they do not match.
 pub fn read_identity(identity: Identity<'_>) -> Result<CertifiedKey, TlsError> {
-    let unusable = |source| TlsError::Unusable { path: identity.cert.to_owned(), source };
-    let chain = read_certificates(identity.cert)?;
-    let key_path = identity.key.unwrap_or(identity.cert);
-    let key = private_key::read(key_path, identity.password)?;
-    let key = provider().key_provider.load_private_key(key).map_err(|error| TlsError::Content {
-        path: key_path.to_owned(),
-        problem: format!("the private key cannot be used ({error})"),
-    })?;
-    let certified = certificate::public_key(&chain[0]).map_err(unusable)?;
-    if key.public_key().is_some_and(|own| own != certified) {
-        let problem = format!("the private key does not belong to the certificate {}", identity.cert);
-        return Err(TlsError::Content { path: key_path.to_owned(), problem });
-    }
-    Ok(CertifiedKey::new(chain, key))
+    Pem::read(identity.cert)?.with_key(&Pem::read(identity.key.unwrap_or(identity.cert))?, identity.password)
 }
 
 fn roots_of(certificates: &[CertificateDer<'static>]) -> RootCertStore {

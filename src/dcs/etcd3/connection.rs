@@ -348,6 +348,20 @@ impl Connection {
     }
 }
 
+/// A channel to the etcd server at this URL, for requests that are not about a cluster's keys. It connects at the first
+/// request and after a failure, each time within `timeout`.
+pub fn etcd_channel(url: &str, mut tls: ClientConfig, timeout: Duration) -> Result<Channel, String> {
+    let address = url.trim_start_matches("https://");
+    let origin: Uri = format!("https://{address}").parse().map_err(|error| format!("{url}: {error}"))?;
+    let plain = Endpoint::from_shared(format!("http://{address}")).map_err(|error| format!("{url}: {error}"))?;
+    tls.alpn_protocols = vec![b"h2".to_vec()];
+    let (tls, plain) = (Arc::new(tls), plain.origin(origin.clone()));
+    Ok(plain.connect_with_connector_lazy(service_fn(move |_: Uri| {
+        let opened = open(origin.clone(), FirstAddress::default(), Some(Arc::clone(&tls)), timeout);
+        async move { opened.await.map(|(stream, _)| TokioIo::new(stream)) }
+    })))
+}
+
 fn with_token<T>(message: T, token: Option<&Token>) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     if let Some(token) = token {

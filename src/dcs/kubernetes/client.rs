@@ -1,13 +1,11 @@
-//! A request to one API server and its JSON response, or the events of a watch. `kube` makes the connections. Responses
-//! are read here, because it would keep an error page or a line of any length in memory, and hide `Retry-After`.
+//! A request to one API server and its JSON response, or the events of a watch. Responses are read here, because `kube`
+//! would keep an error page or a line of any length in memory, and hide `Retry-After`.
 
 use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
@@ -25,8 +23,9 @@ use tokio_util::io::StreamReader;
 use super::login::{Login, Proof};
 use super::objects::Object;
 use super::requested_pause::RequestedPause;
+use super::transport::connect;
 use crate::http::{MAX_RESPONSE_BYTES, excerpt};
-use pgherd_io::{failure, tls};
+use pgherd_io::failure;
 
 /// The maximum length of a server's message in an error.
 const MAX_MESSAGE_CHARS: usize = 1000;
@@ -205,12 +204,9 @@ impl ApiClient {
         let response = self.connections_for(proof).map_err(no_response)?.send(built).await.map_err(|error| {
             let proxy = self.config.proxy_url.as_ref().and_then(|url| url.host());
             let cause = if let kube::Error::Service(cause) = error { cause } else { error.into() };
-            match proxy {
-                Some(proxy) => {
-                    no_response(format!("through the proxy {proxy}: {}", failure::causes(&*cause).join(": ")))
-                }
-                None => no_response(cause),
-            }
+            let server = self.config.cluster_url.authority().and_then(|it| it.as_str().rsplit('@').next());
+            let way = proxy.map(|proxy| format!(" through the proxy {proxy}")).unwrap_or_default();
+            no_response(format!("{}{way}: {}", server.unwrap_or_default(), failure::chain(&*cause)))
         })?;
         self.requested_pause.observe(response.headers());
         let (code, mut left) = (response.status(), MAX_RESPONSE_BYTES);
@@ -224,17 +220,6 @@ impl ApiClient {
         }
         Ok(chunks.boxed())
     }
-}
-
-fn connect(config: &Config, proof: &Proof, runtime: &Handle) -> Result<Client, String> {
-    let mut config = config.clone();
-    if let Some((certificate, key)) = &proof.identity {
-        config.auth_info.client_certificate_data = Some(BASE64.encode(certificate));
-        config.auth_info.client_key_data = Some(BASE64.encode(key).into());
-    }
-    tls::install_provider();
-    let _runtime = runtime.enter();
-    Client::try_from(config).map_err(|error| error.to_string())
 }
 
 async fn whole(chunks: BoxStream<'static, Result<Bytes, SendError>>) -> Result<Vec<u8>, SendError> {

@@ -9,8 +9,6 @@ use hyper::Uri;
 use hyper_util::client::proxy::matcher::Matcher;
 use kube::Config;
 use kube::config::{AuthInfo, Cluster, ExecAuthCluster, Kubeconfig};
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject as _;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -58,13 +56,10 @@ pub(super) fn find(config: &KubernetesConfig) -> Result<Config, String> {
         ));
     }
     if let Some(path) = &config.cacert {
-        let certificates = tls::read_certificates(path).map_err(|error| format!("`cacert`: {error}"))?;
-        access.root_cert = Some(certificates.iter().map(|certificate| certificate.to_vec()).collect());
+        tls::read_certificates(path).map_err(|error| format!("`cacert`: {error}"))?;
         access.root_cert_file = Some(path.into());
     }
     access.connect_timeout = Some(CONNECT_TIMEOUT);
-    // Only this crate knows which requests may be repeated.
-    access.default_retry = false;
     Ok(access)
 }
 
@@ -93,9 +88,11 @@ fn of_context(cluster: &Cluster, user: &AuthInfo) -> Result<Config, Box<dyn Erro
     let cluster = without_empty_texts(cluster)?;
     let info = ExecAuthCluster::try_from(&cluster)?;
     let mut access = Config::new(cluster.server.ok_or("its cluster has no `server`")?.parse()?);
-    let read = |pem: &Vec<u8>| CertificateDer::pem_slice_iter(pem).map(|it| it.map(|it| it.to_vec())).collect();
-    let authorities: Option<Result<_, _>> = info.certificate_authority_data.as_ref().map(read);
-    access.root_cert = authorities.transpose()?;
+    if let Some(pem) = info.certificate_authority_data.clone().filter(|_| cluster.certificate_authority_data.is_some())
+    {
+        let authorities = tls::Pem::new("`certificate-authority-data`", pem).certificates()?;
+        access.root_cert = Some(authorities.iter().map(|certificate| certificate.to_vec()).collect());
+    }
     // The file is read again, because it may be replaced.
     access.root_cert_file =
         cluster.certificate_authority.filter(|_| cluster.certificate_authority_data.is_none()).map(PathBuf::from);

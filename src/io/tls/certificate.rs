@@ -132,6 +132,9 @@ impl ChainVerifier<'_> {
         let last = parse(certificate)?;
         let mut below = &last;
         for between in 0..MAX_CHAIN_LENGTH {
+            if time(self.now) < below.validity().not_before {
+                return Err(CertificateError::NotValidYet.into());
+            }
             if !below.validity().is_valid_at(time(self.now)) {
                 return Err(CertificateError::Expired.into());
             }

@@ -9,7 +9,7 @@ use pkcs8::{EncryptedPrivateKeyInfoOwned, SecretDocument};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 
-use super::TlsError;
+use super::{Pem, TlsError};
 
 const BEGIN: &str = "-----BEGIN ENCRYPTED PRIVATE KEY-----";
 const END: &str = "-----END ENCRYPTED PRIVATE KEY-----";
@@ -23,10 +23,9 @@ const CIPHER_HEADER: &str = "DEK-Info:";
 /// # Errors
 ///
 /// Fails if the file contains no usable key, or if the password is missing or wrong.
-pub(super) fn read(path: &str, password: Option<&str>) -> Result<PrivateKeyDer<'static>, TlsError> {
-    let pem = super::read(path)?;
-    let content = |problem: String| TlsError::Content { path: path.to_owned(), problem };
-    let text = String::from_utf8_lossy(&pem);
+pub(super) fn parse(pem: &Pem, password: Option<&str>) -> Result<PrivateKeyDer<'static>, TlsError> {
+    let (path, bytes, text) = (&pem.origin, pem.bytes.as_slice(), pem.text());
+    let content = |problem: String| pem.error(problem);
     let is_legacy = text.contains(LEGACY_HEADER);
     if is_legacy || encrypted_block(&text).is_some() {
         let Some(password) = password else {
@@ -44,10 +43,12 @@ pub(super) fn read(path: &str, password: Option<&str>) -> Result<PrivateKeyDer<'
         });
     }
     // A file that starts with a DER sequence may be the key itself.
-    if let Some(key) = pem.starts_with(&[0x30]).then(|| PrivateKeyDer::try_from(pem.as_slice()).ok()).flatten() {
+    if let Some(key) = bytes.starts_with(&[0x30]).then(|| PrivateKeyDer::try_from(bytes).ok()).flatten() {
         return Ok(key.clone_key());
     }
-    PrivateKeyDer::from_pem_slice(&pem).map_err(|error| content(format!("no usable private key in it ({error})")))
+    PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|_| {
+        content("no usable private key in it; it must be complete and in PEM form, as ASCII or UTF-8".to_owned())
+    })
 }
 
 /// Returns the encrypted key in a text, which may also contain certificates.
@@ -131,6 +132,10 @@ mod tests {
 
     fn fixture(name: &str) -> String {
         format!("{}/tests/fixtures/tls/{name}", pgherd_testing::ROOT)
+    }
+
+    fn read(path: &str, password: Option<&str>) -> Result<PrivateKeyDer<'static>, TlsError> {
+        parse(&Pem::read(path)?, password)
     }
 
     fn error(name: &str, password: Option<&str>) -> String {

@@ -4,6 +4,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, OnceLock};
 
+use parking_lot::Mutex;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, ServerName, UnixTime};
@@ -61,6 +62,12 @@ impl PresentedCertificate<'_> {
             | Err(Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
             )) => Ok(()),
+            // webpki would only say that this is the certificate of a CA.
+            Err(Error::InvalidCertificate(CertificateError::Other(_)))
+                if certificate::is_its_own_issuer(self.certificate) =>
+            {
+                Err(CertificateError::UnknownIssuer.into())
+            }
             Err(error) => Err(error),
         }
     }
@@ -195,8 +202,7 @@ impl<R: Fn(&PresentedCertificate<'_>) -> Result<(), Error> + Send + Sync> Server
 
 /// Verifies servers with given certificates, or with the system's.
 pub(super) struct ServerTrust {
-    trusted: Vec<CertificateDer<'static>>,
-    issuers: OnceLock<Result<TrustedIssuers, String>>,
+    trusted: OnceLock<Result<(Vec<CertificateDer<'static>>, TrustedIssuers), String>>,
     is_any_name: bool,
 }
 
@@ -217,13 +223,13 @@ impl ServerTrust {
     pub(super) fn of(trusted: Vec<CertificateDer<'static>>, origin: &str) -> Result<Self, TlsError> {
         let issuers = TrustedIssuers::new(&trusted, Vec::new(), Vec::new());
         let issuers = issuers.map_err(|problem| TlsError::Content { path: origin.to_owned(), problem })?;
-        Ok(Self { trusted, issuers: OnceLock::from(Ok(issuers)), is_any_name: false })
+        Ok(Self { trusted: OnceLock::from(Ok((trusted, issuers))), is_any_name: false })
     }
 
     /// Uses the system's trusted certificates. They are only read when a certificate must be verified, because that
     /// takes longer than most commands.
     pub(super) fn system() -> Self {
-        Self { trusted: Vec::new(), issuers: OnceLock::new(), is_any_name: false }
+        Self { trusted: OnceLock::new(), is_any_name: false }
     }
 
     /// Accepts any name in the certificate.
@@ -233,6 +239,16 @@ impl ServerTrust {
 
     pub(super) fn verifier(self) -> Arc<dyn ServerCertVerifier> {
         custom_verifier(move |presented: &PresentedCertificate<'_>| self.verify(presented))
+    }
+
+    pub(super) fn renewing_verifier(path: &str) -> Result<Arc<dyn ServerCertVerifier>, TlsError> {
+        let (last, path) = (Mutex::new(Self::file(path)?), path.to_owned());
+        Ok(custom_verifier(move |presented: &PresentedCertificate<'_>| {
+            if let Ok(trust) = Self::file(&path) {
+                *last.lock() = trust;
+            }
+            last.lock().verify(presented)
+        }))
     }
 
     /// Whether a server with this certificate chain is accepted now. Only for trust in any name.
@@ -250,14 +266,14 @@ impl ServerTrust {
     }
 
     fn verify(&self, presented: &PresentedCertificate<'_>) -> Result<(), Error> {
-        if !presented.is_pinned(&self.trusted) {
-            presented.check_issuer(self.issuers()?)?;
+        let trusted = self.trusted.get_or_init(|| {
+            let certificates = system_certificates()?;
+            TrustedIssuers::new(&certificates, Vec::new(), Vec::new()).map(|issuers| (certificates, issuers))
+        });
+        let (certificates, issuers) = trusted.as_ref().map_err(|problem| Error::General(problem.clone()))?;
+        if !presented.is_pinned(certificates) {
+            presented.check_issuer(issuers)?;
         }
         if self.is_any_name { Ok(()) } else { presented.check_name() }
-    }
-
-    fn issuers(&self) -> Result<&TrustedIssuers, Error> {
-        let system = || TrustedIssuers::new(&system_certificates()?, Vec::new(), Vec::new());
-        self.issuers.get_or_init(system).as_ref().map_err(|problem| Error::General(problem.clone()))
     }
 }

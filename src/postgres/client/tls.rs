@@ -11,14 +11,15 @@ use rustls::client::Resumption;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateRevocationListDer, ServerName, UnixTime};
-use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::sign::CertifiedKey;
 use rustls::{ClientConfig, SupportedProtocolVersion, version};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 
 use pgherd_io::tls::certificate::{is_current, is_its_own_issuer};
 use pgherd_io::tls::{
-    Identity, PresentedCertificate, TrustedIssuers, custom_verifier, provider, read_certificates, read_identity,
+    Identity, PresentedCertificate, Trust, TrustedIssuers, client_config_of, custom_verifier, read_certificates,
+    read_identity, refusal,
 };
 
 use super::libpq::{ConnInfoError, Keywords};
@@ -160,7 +161,7 @@ impl Tls {
         let config = self.config()?;
         let name = ServerName::try_from(host.to_owned()).map_err(|error| format!("host {host}: {error}"))?;
         let connected = TlsConnector::from(Arc::new(config)).connect(name, stream).await;
-        connected.map_err(|error| format!("SSL error: {error}"))
+        connected.map_err(|error| refusal::with_advice(format!("SSL error: {error}")))
     }
 
     /// Reads the files and builds the client configuration.
@@ -169,15 +170,8 @@ impl Tls {
     ///
     /// Fails if a file is missing or cannot be used. The message names the file.
     pub fn config(&self) -> Result<ClientConfig, String> {
-        let builder = ClientConfig::builder_with_provider(provider())
-            .with_protocol_versions(self.versions)
-            .map_err(|error| error.to_string())?
-            .dangerous()
-            .with_custom_certificate_verifier(self.verifier()?);
-        let mut config = match self.identity()? {
-            Some(key) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(key))),
-            None => builder.with_no_client_auth(),
-        };
+        let config = client_config_of(self.verifier()?, self.identity()?, self.versions);
+        let mut config = config.map_err(|error| error.to_string())?;
         config.resumption = Resumption::disabled();
         Ok(config)
     }
@@ -197,11 +191,7 @@ impl Tls {
     fn verifier(&self) -> Result<Arc<dyn ServerCertVerifier>, String> {
         let has_name = self.verify == Verify::IssuerAndName;
         if self.get("sslrootcert") == Some("system") {
-            let trusted = TrustedIssuers::new(&rustls_native_certs::load_native_certs().certs, Vec::new(), Vec::new())?;
-            return Ok(custom_verifier(move |shown: &PresentedCertificate<'_>| {
-                shown.check_issuer(&trusted)?;
-                shown.check_name()
-            }));
+            return Trust::System.verifier().map_err(|error| error.to_string());
         }
         let Some(path) = self.file("sslrootcert", "root.crt").filter(|path| path.exists()) else {
             if self.verify == Verify::Nothing {
@@ -219,6 +209,10 @@ impl Tls {
         let now = UnixTime::now();
         let known = known.into_iter().filter(|certificate| is_current(certificate, now));
         let (roots, between): (Vec<_>, Vec<_>) = known.partition(|certificate| is_its_own_issuer(certificate));
+        if roots.is_empty() {
+            let problem = "its root certificates are missing, expired or not valid yet; check the clocks, and add one";
+            return Err(format!("{}: {problem}", path.display()));
+        }
         let revoked = self.revoked()?;
         let has_lists = !revoked.is_empty();
         let trusted =
@@ -318,7 +312,7 @@ mod tests {
     /// Whether the client accepts a server with this certificate.
     async fn accepted(tls: &Tls, host: &str, certificate: &rcgen::CertifiedKey<rcgen::KeyPair>) -> bool {
         let key = PrivateKeyDer::try_from(certificate.signing_key.serialize_der()).unwrap();
-        let config = rustls::ServerConfig::builder_with_provider(provider())
+        let config = rustls::ServerConfig::builder_with_provider(pgherd_io::tls::provider())
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_no_client_auth()
