@@ -13,6 +13,7 @@ pub mod create;
 pub mod data;
 pub mod installation;
 pub mod processes;
+pub mod program_parameters;
 mod program_search;
 pub mod queries;
 pub mod server;

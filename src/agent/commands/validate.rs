@@ -17,6 +17,7 @@ use pgherd_dcs as dcs;
 use pgherd_io::secret_file;
 use pgherd_postgres::client::libpq;
 use pgherd_postgres::create::option_check;
+use pgherd_postgres::installation::Installation;
 
 use super::cli::Cli;
 use super::host_probe::HostProbe;
@@ -210,7 +211,7 @@ fn check_local(
     for finding in option_check::findings(local.bootstrap.as_ref(), &config) {
         if finding.severity == Severity::Error { &mut fatal } else { &mut more }.push(finding);
     }
-    more.extend(wrong_parameters(local));
+    more.extend(wrong_parameters(local, has_files.then_some(&config)));
     more.extend(missing_paths(local, &config).into_iter().filter(|_| has_files));
     // The other warnings are about certificates and keys that are missing.
     let connections = connections.into_iter().filter(|found| has_files || found.path == "postgresql.krbsrvname");
@@ -226,11 +227,13 @@ fn check_local(
     })
 }
 
-/// The parameters that no version of PostgreSQL would take as they are, or not at a promotion.
-fn wrong_parameters(local: &LocalConfig) -> Vec<Finding> {
+/// The parameters that PostgreSQL would not take as they are, or not at a promotion. `server`: that of this host.
+fn wrong_parameters(local: &LocalConfig, server: Option<&PostgresConfig>) -> Vec<Finding> {
+    let program = server.map(|config| Installation::new(config.clone().into()).program_parameters(None));
     let document = Value::Object(local.document.clone());
     let pending = pending_after_role_change(&document).into_iter().map(|(path, text)| Finding::warning(path, text));
-    parameters::problems_in_file(&document).into_iter().chain(pending).collect()
+    let exists = |name: &str| program.as_ref()?.has_blocking(name);
+    parameters::problems_with_server(&document, &exists).into_iter().chain(pending).collect()
 }
 
 /// The files and directories without which the agent or its server does not start. They may yet be created.

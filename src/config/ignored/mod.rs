@@ -224,7 +224,8 @@ impl Stray<'_> {
     }
 
     fn is_parameter(&self) -> bool {
-        let mut names = parameters::MAJOR_VERSIONS.flat_map(|major| parameters::known(major * 10_000));
+        let mut names =
+            parameters::MAJOR_VERSIONS.flat_map(|major| parameters::known(major * 10_000 + parameters::NEWEST_MINOR));
         self.is_general() && names.any(|name| name.eq_ignore_ascii_case(self.name))
     }
 }

@@ -1,7 +1,7 @@
 //! PostgreSQL parameters: those that must be the same on every member, and the values that each server version accepts.
 //!
 //! `table.txt` contains the names, types, bounds and versions, taken from the chapter "Server Configuration" in the
-//! manual of each PostgreSQL release.
+//! manual of each PostgreSQL release. Whether a parameter exists, the server's program decides where it can be asked.
 
 mod controlled;
 mod effect;
@@ -14,11 +14,14 @@ use pgherd_cluster::tags::as_boolish;
 pub use controlled::{CONTROLLED, ControlledParameter, controlled, for_version, is_controlled, with_defaults};
 pub(crate) use controlled::{derived, parameter_text};
 pub use effect::{NOT_LOWER_ON_STANDBYS, ParameterEffect, effect};
-pub use problem::{problem, problems_in_file};
+pub use problem::{problem, problems_in_file, problems_with_server};
 pub use table::{ParameterCheck, canonical_name, check, check_recovery, is_recovery_parameter, known};
 
 /// The major versions of PostgreSQL for which a parameter may be valid.
 pub const MAJOR_VERSIONS: std::ops::RangeInclusive<u32> = 12..=19;
+
+/// Some parameters exist only since a minor version. This one is newer than all of them.
+pub const NEWEST_MINOR: u32 = 98;
 
 /// Parses the value of an option that names a major version.
 ///

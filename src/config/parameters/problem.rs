@@ -2,16 +2,19 @@
 
 use serde_json::Value;
 
-use super::{MAJOR_VERSIONS, ParameterCheck, check, is_controlled, is_recovery_parameter, known};
+use super::{MAJOR_VERSIONS, NEWEST_MINOR, ParameterCheck, check, is_controlled, is_recovery_parameter, known};
 use crate::Finding;
 use crate::by_role::{PARAMETERS, with_variants};
 use crate::difflib::close_match;
 
-/// Some parameters exist only since a minor version. This one is newer than all of them.
-const NEWEST_MINOR: u32 = 98;
-
 /// The problems with all parameters in a member's configuration, except those that the agent controls.
 pub fn problems_in_file(document: &Value) -> Vec<Finding> {
+    problems_with_server(document, &|_| None)
+}
+
+/// The same on a host with a server. `exists`: whether it has a parameter; `None` if that is not known.
+pub fn problems_with_server(document: &Value, exists: &dyn Fn(&str) -> Option<bool>) -> Vec<Finding> {
+    let problem = |name: &str, value: &Value| problem_with(name, value, exists(name));
     let of_section = |section: String| {
         let all = section.split('.').fold(document, |value, key| &value[key]).as_object().into_iter().flatten();
         let free = all.filter(|(name, _)| !is_controlled(name));
@@ -24,6 +27,10 @@ pub fn problems_in_file(document: &Value) -> Vec<Finding> {
 /// The problem with a PostgreSQL parameter; `None` if any supported version accepts it, because the version of the
 /// members is not known here.
 pub fn problem(name: &str, value: &Value) -> Option<String> {
+    problem_with(name, value, None)
+}
+
+fn problem_with(name: &str, value: &Value, exists: Option<bool>) -> Option<String> {
     let text = match value {
         Value::Null => return None,
         Value::String(text) => text.clone(),
@@ -33,7 +40,10 @@ pub fn problem(name: &str, value: &Value) -> Option<String> {
     let mut warning = None;
     for result in results {
         match result {
-            ParameterCheck::Accepted => return None,
+            ParameterCheck::Accepted => {
+                let lack = || format!("this host's PostgreSQL has no parameter `{name}`, so it is left out here");
+                return (exists == Some(false)).then(lack);
+            }
             ParameterCheck::Adjusted { warning: text, .. } | ParameterCheck::Removed { warning: text } => {
                 warning.get_or_insert(text);
             }
@@ -45,9 +55,10 @@ pub fn problem(name: &str, value: &Value) -> Option<String> {
     let unknown = || {
         let names: Vec<String> = known(newest).map(str::to_owned).collect();
         let meant = close_match(name, &names).map(|like| format!("; did you mean `{like}`?")).unwrap_or_default();
-        format!("`postgresql.parameters.{name}` is not a known parameter, so it has no effect{meant}")
+        let unless = if exists.is_none() { " unless the members' PostgreSQL has it" } else { "" };
+        format!("`postgresql.parameters.{name}` is not a known parameter, so it has no effect{unless}{meant}")
     };
     let has_unit = text.starts_with(|c: char| c.is_ascii_digit()) && text.ends_with(|c: char| c.is_ascii_alphabetic());
     let units = if has_unit { "; PostgreSQL's units are B, kB, MB, GB, TB and us, ms, s, min, h, d" } else { "" };
-    Some(warning.map_or_else(unknown, |warning| warning + units))
+    warning.map(|warning| warning + units).or_else(|| (exists != Some(true)).then(unknown))
 }

@@ -30,8 +30,7 @@ pub enum ParameterCheck {
         /// The warning to log.
         warning: String,
     },
-    /// The table does not contain the parameter for this version. The caller asks the server (`postgres
-    /// --describe-config`).
+    /// The table does not contain the parameter for this version. The caller asks the server's program.
     Unknown,
 }
 

@@ -184,7 +184,7 @@ fn describe(view: &ClusterView, name: &str) -> String {
 
 /// The names of PostgreSQL's parameters. Those of version 17 are offered for all versions.
 fn known_parameters() -> impl Iterator<Item = &'static str> {
-    const VERSION: u32 = 170_000;
+    const VERSION: u32 = 170_000 + parameters::NEWEST_MINOR;
     parameters::known(VERSION).filter(|name| !parameters::is_recovery_parameter(name))
 }
 

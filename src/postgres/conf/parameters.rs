@@ -88,16 +88,19 @@ fn slots_of(standbys: &StandbyNames) -> Option<String> {
 }
 
 impl EffectiveParameters {
-    /// Removes unknown parameters that the server's program does not know either. `known` contains its parameters in
-    /// lower case.
+    /// Removes the unknown parameters, except those in `known`, which has names in lower case.
     pub fn keep_known(&mut self, known: &BTreeSet<String>) {
         for name in std::mem::take(&mut self.unknown) {
-            if !known.contains(&name.to_lowercase())
-                && let Some(value) = self.parameters.remove(&name)
-            {
-                let line = format!("Removing unexpected parameter={name} value={value} from the config");
-                self.warnings.push(line);
+            if !known.contains(&name.to_lowercase()) {
+                self.remove_unexpected(&name);
             }
+        }
+    }
+
+    /// Removes a parameter that the server does not have, with Patroni's warning.
+    pub(crate) fn remove_unexpected(&mut self, name: &str) {
+        if let Some(value) = self.parameters.remove(name) {
+            self.warnings.push(format!("Removing unexpected parameter={name} value={value} from the config"));
         }
     }
 }

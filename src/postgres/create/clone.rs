@@ -63,8 +63,8 @@ pub async fn clone_from(
     installation.set_state(PostgresState::Stopped);
     result?;
     if let Some(upgrade) = installation.config().upgrade.clone().filter(|_| plan.basebackup_only) {
-        let data_dir = installation.data_dir();
-        if let Err(error) = blocking(move || major_upgrade::take_own_files_along(&data_dir, &upgrade)).await {
+        let (data_dir, program) = (installation.data_dir(), installation.program_parameters(None));
+        if let Err(error) = blocking(move || major_upgrade::take_own_files_along(&data_dir, &upgrade, &program)).await {
             tracing::warn!("this member has the leader's files instead of some of its own: {error}");
         }
     }

@@ -12,6 +12,7 @@ use tokio_postgres::Client;
 use tokio_util::sync::CancellationToken;
 
 use crate::client::query;
+use crate::conf::parameters::EffectiveParameters;
 use crate::conf::reload::{self, ServerParameter};
 use crate::conf::{access_files, parameters, postgresql, write};
 use crate::data::data_dir;
@@ -259,6 +260,29 @@ pub(super) async fn files(
     Ok(ConfigFiles { config, config_file, parameters, recovery, signal, keeps_auto_conf })
 }
 
+/// Removes the parameters that the server's program does not have. Of those that pgherd does not know, it also checks
+/// the values. `is_current`: no older server runs, so those that it accepts are no longer unknown.
+async fn ask_program(inner: &ServerInner, effective: &mut EffectiveParameters, is_current: bool) {
+    let program = inner.installation.program_parameters(None);
+    if let Err(error) = program.described().await {
+        return tracing::warn!("the server's program has not listed its parameters: {error}");
+    }
+    for (name, value) in effective.parameters.clone() {
+        match program.has(&name).await {
+            Some(false) => effective.remove_unexpected(&name),
+            Some(true) if effective.unknown.contains(&name) => match program.verdict(&name, &value).await {
+                Some(Ok(())) if is_current => drop(effective.unknown.take(&name)),
+                Some(Err(why)) => {
+                    effective.parameters.remove(&name);
+                    effective.warnings.push(format!("Removing parameter={name} from the config: {why}"));
+                }
+                Some(Ok(())) | None => {}
+            },
+            Some(true) | None => {}
+        }
+    }
+}
+
 /// The parameters for the main part of `postgresql.conf`, adapted to the version of the running server, or of the one
 /// that will be started. After an update of the packages, the programs are newer than the running server, which applies
 /// no change at all from a file with a parameter that it does not know.
@@ -273,14 +297,12 @@ pub(super) async fn wanted_parameters(inner: &ServerInner) -> Result<BTreeMap<St
     let managed = inner.known.lock().managed.clone();
     let is_feedback_forced = inner.known.lock().feedback == Some(true);
     let mut effective = parameters::effective(&inner.installation.config(), version, managed.as_deref());
-    if !effective.unknown.is_empty() {
-        let known = if running.is_none_or(|running| running == program) {
-            inner.installation.described_parameters().await?
-        } else {
-            inner.known.lock().wanted.keys().map(|name| name.to_lowercase()).collect()
-        };
-        effective.keep_known(&known);
+    if version::major(program) == major {
+        ask_program(inner, &mut effective, version == program).await;
     }
+    // Where nothing has decided, a parameter stays as it is.
+    let written = inner.known.lock().wanted.keys().map(|name| name.to_lowercase()).collect();
+    effective.keep_known(&written);
     if !inner.installation.config().shared_places.is_empty() {
         let config = inner.installation.config();
         for name in blocking(move || Ok(access_files::of_other_members(&config))).await? {

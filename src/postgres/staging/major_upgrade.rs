@@ -118,8 +118,9 @@ pub async fn prepare(
     let (old, new, to) = (conversion.old.clone(), conversion.new.clone(), conversion.to);
     let user = properties.user;
     let plan = UpgradePlan { programs: programs.to_owned(), to, user, failure: None };
+    let program = installation.program_parameters(Some(programs));
     let copied = blocking(move || {
-        configuration::copy(&old, &new, to)?;
+        configuration::copy(&old, &new, to, &program)?;
         plan.write(&new)?;
         // What is written now need not be written during the interruption.
         if let Ok(file) = fs::File::open(&new) {
@@ -201,9 +202,10 @@ pub(crate) async fn fill(installation: &Installation) -> Result<(), PgError> {
     let control = installation.control_data().await?;
     let mut conversion = conversion(installation, &plan.programs, plan.to).await?;
     let (old, new_dir, to) = (data_dir.clone(), new.clone(), plan.to);
+    let program = installation.program_parameters(Some(&plan.programs));
     let upgraded = async {
         // Files may have been added or changed since the preparation.
-        blocking(move || configuration::copy(&old, &new_dir, to)).await?;
+        blocking(move || configuration::copy(&old, &new_dir, to, &program)).await?;
         conversion.run(&plan.user, &["--link"], &CancellationToken::new()).await
     };
     let failure = match upgraded.await {

@@ -229,3 +229,18 @@ fn files_that_cannot_be_read_are_named() {
         );
     }
 }
+
+#[test]
+fn the_installed_server_decides_which_parameters_are_reported() {
+    let Some(fixture) = ConfigFixture::new() else { return };
+    // Only the server has the first one, as a hidden name. No version has both of the next two.
+    let parameters = "postgresql:\n  parameters: {sort_mem: 9MB, force_parallel_mode: on, debug_parallel_query: on, \
+                      work_men: 9MB, zero_damaged_pages: off, an.extension: 1}\n";
+    fixture.write("both/1.yml", GOOD);
+    fixture.write("both/2.yml", parameters);
+    let output = fixture.pgherd(&["--validate-config", "-i", fixture.path("both").to_str().unwrap()], &BTreeMap::new());
+    let message = fixture::stderr(&output);
+    assert!(output.status.success() && !message.contains("sort_mem"), "{message}");
+    assert_eq!(message.matches("this host's PostgreSQL has no parameter").count(), 1, "{message}");
+    assert!(message.contains("work_men` is not a known parameter, so it has no effect; did you"), "{message}");
+}

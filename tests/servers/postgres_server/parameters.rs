@@ -105,6 +105,52 @@ fn a_removed_parameter_needs_no_restart_if_its_value_stays() {
     });
 }
 
+#[test]
+fn the_server_decides_which_parameters_exist() {
+    run(async {
+        // This program records its calls, and lacks a parameter of the table, as another build may.
+        const OTHER_BUILD: &str = r#"#!/bin/bash
+echo "$*" >>"$0.calls"
+[ "$1" = --describe-config ] || exec REAL "${@/geqo_seed/geqo_none}"
+REAL "$1" | grep -v ^geqo_seed
+"#;
+        let mut node = PostgresFixture::primary("a", |config| {
+            let program = Path::new(&config.data_dir).with_file_name("other-build");
+            let real = crate::support::prerequisites::postgres_programs().unwrap().join("postgres");
+            std::fs::write(&program, OTHER_BUILD.replace("REAL", real.to_str().unwrap())).unwrap();
+            config.bin_dir = real.parent().unwrap().display().to_string();
+            std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).unwrap();
+            config.bin_name.insert("postgres".to_owned(), program.display().to_string());
+        })
+        .await;
+        let is_new = node.text("SELECT count(*)::text FROM pg_settings WHERE name = 'composite_type_mismatch'").await;
+        let cases = [
+            ("composite_type_mismatch", "warn", is_new == "1"),
+            ("trace_notify", "on", true),
+            // `--describe-config` hides these, and the table lacks them.
+            ("sort_mem", "9MB", true),
+            ("vacuum_mem", "much", false),
+            ("server_version", "1", false),
+            ("geqo_seed", "0.5", false),
+            ("temp-buffers", "9MB", false),
+            ("archve_command", "a secret", false),
+        ];
+        node.configure(false, |config| cases.iter().for_each(|(name, value, _)| set(name, value)(config))).await;
+        for (name, value, exists) in cases {
+            assert_eq!(node.read("postgresql.conf").contains(name), exists, "{name}");
+            if exists {
+                assert_eq!(node.client_text(&format!("SHOW {name}")).await, value);
+            }
+        }
+        let calls = node.path("other-build.calls");
+        let before = std::fs::read_to_string(&calls).unwrap();
+        assert!(!before.contains("a secret"), "{before}");
+        node.configure(true, set("temp_buffers", "9MB")).await;
+        node.probe().await;
+        assert_eq!(std::fs::read_to_string(&calls).unwrap(), before, "the program is asked only once");
+    });
+}
+
 /// After an update of the packages, the programs are newer than the running server.
 #[test]
 fn parameters_of_updated_programs_wait_for_the_restart() {

@@ -7,9 +7,10 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _, symlink};
 use std::path::Path;
 
+use crate::program_parameters::ProgramParameters;
 use crate::{PgError, conf, version};
 use pgherd_config::dynamic::CACHE_FILE;
-use pgherd_config::parameters;
+use pgherd_config::parameters::{self, NEWEST_MINOR};
 
 use super::PLAN_FILE;
 
@@ -54,14 +55,14 @@ pub(super) fn is_servers_own(name: &OsStr) -> bool {
 
 /// Copies everything that is not PostgreSQL's own: settings, access rules, certificates, logs, links, the agent's
 /// files. Settings that the new version does not have become comments.
-pub(super) fn copy(old: &Path, new: &Path, to: u32) -> Result<(), PgError> {
-    copy_except(old, new, to, |name| name == PLAN_FILE)
+pub(super) fn copy(old: &Path, new: &Path, to: u32, program: &ProgramParameters) -> Result<(), PgError> {
+    copy_except(old, new, &LostSettings::new(old, to, program), |name| name == PLAN_FILE)
 }
 
 /// Like [`copy`], for a replica that has the leader's files. Those of the agent describe the new data, and stay.
-pub(super) fn copy_operators_files(old: &Path, new: &Path) -> Result<(), PgError> {
+pub(super) fn copy_operators_files(old: &Path, new: &Path, program: &ProgramParameters) -> Result<(), PgError> {
     let is_agents = |name: &OsStr| name == CACHE_FILE || name.to_string_lossy().starts_with("pgherd.");
-    copy_except(old, new, version::of_data_dir(new).unwrap_or_default(), is_agents)
+    copy_except(old, new, &LostSettings::new(old, version::of_data_dir(new).unwrap_or_default(), program), is_agents)
 }
 
 /// Creates the data directory of a standby from that of a stopped server, without the operator's files.
@@ -78,10 +79,15 @@ pub(super) fn copy_for_standby(primary: &Path, standby: &Path) -> Result<(), PgE
     fs::write(standby.join("standby.signal"), "").map_err(failed(standby))
 }
 
-fn copy_except(old: &Path, new: &Path, to: u32, is_left_out: impl Fn(&OsStr) -> bool) -> Result<(), PgError> {
-    let unknown = unknown_settings(old, to);
+fn copy_except(
+    old: &Path,
+    new: &Path,
+    lost: &LostSettings<'_>,
+    is_left_out: impl Fn(&OsStr) -> bool,
+) -> Result<(), PgError> {
     for name in names_in(old)?.iter().filter(|name| !is_servers_own(name) && !is_left_out(name)) {
-        copy_entry(&old.join(name), &new.join(name), false, &|text| without_unknown(text, &unknown, to))?;
+        let has_only_parameters = name.to_string_lossy().starts_with("postgresql.");
+        copy_entry(&old.join(name), &new.join(name), false, &|text| lost.commented(text, has_only_parameters))?;
     }
     Ok(())
 }
@@ -131,24 +137,44 @@ fn copy_entry(from: &Path, to: &Path, may_link: bool, convert: &dyn Fn(&str) -> 
     copied.map_err(failed(from))
 }
 
-/// The settings that the version of these data has, and the new one lacks.
-fn unknown_settings(old: &Path, to: u32) -> BTreeSet<String> {
-    let known: BTreeSet<&str> = parameters::known(to).collect();
-    let before = parameters::known(version::of_data_dir(old).unwrap_or_default());
-    before.filter(|name| !known.contains(name)).map(str::to_lowercase).collect()
+/// Finds the settings that the new version lacks. Its program decides; the table only if that does not answer.
+struct LostSettings<'a> {
+    to: u32,
+    program: &'a ProgramParameters,
+    /// The names in the table for the old and for the new version, in lower case.
+    tables: [BTreeSet<String>; 2],
 }
 
-fn without_unknown(text: &str, unknown: &BTreeSet<String>, to: u32) -> String {
-    let name = |line: &str| line.trim_start().split(['=', ' ', '\t']).next().unwrap_or_default().to_lowercase();
-    let convert = |line: &str| match unknown.contains(&name(line)) {
-        true => format!("# not in PostgreSQL {}: {line}\n", version::show(to)),
-        false => format!("{line}\n"),
-    };
-    text.lines().map(convert).collect()
+impl<'a> LostSettings<'a> {
+    fn new(old: &Path, to: u32, program: &'a ProgramParameters) -> Self {
+        let table = |major| parameters::known(major + NEWEST_MINOR).map(str::to_lowercase).collect();
+        Self { to, program, tables: [version::of_data_dir(old).unwrap_or_default(), to].map(table) }
+    }
+
+    /// `has_only_parameters`: the file is known to be for the server. In others, only names in the table count.
+    fn commented(&self, text: &str, has_only_parameters: bool) -> String {
+        let is_lost = |line: &str| {
+            let name = line.trim_start().split(['=', ' ', '\t', '\'', '#']).next().unwrap_or_default().to_lowercase();
+            let [is_old, is_new] = self.tables.each_ref().map(|table| table.contains(&name));
+            let is_parameter = is_old || (has_only_parameters && !name.is_empty() && !name.starts_with("include"));
+            is_parameter && !self.program.has_blocking(&name).unwrap_or(is_new || !is_old)
+        };
+        let convert = |line: &str| match is_lost(line) {
+            true => format!("# not in PostgreSQL {}: {line}\n", version::show(self.to)),
+            false => format!("{line}\n"),
+        };
+        text.lines().map(convert).collect()
+    }
 }
 
 /// Writes the settings of the running server, which are in the file `settings`, for a server on the data in `new`.
-pub(super) fn write_settings(settings: &Path, (old, new): (&Path, &Path), to: u32, file: &Path) -> Result<(), PgError> {
+pub(super) fn write_settings(
+    settings: &Path,
+    (old, new): (&Path, &Path),
+    to: u32,
+    program: &ProgramParameters,
+    file: &Path,
+) -> Result<(), PgError> {
     let text = String::from_utf8_lossy(&fs::read(settings).map_err(failed(settings))?).into_owned();
     let directory = settings.parent().filter(|directory| *directory != old).unwrap_or(new);
     // The path of an included file begins in the directory of the file that includes it.
@@ -157,13 +183,30 @@ pub(super) fn write_settings(settings: &Path, (old, new): (&Path, &Path), to: u3
         Some(path) => format!("include '{prefix}/{path}\n"),
         None => format!("{line}\n"),
     };
-    let text: String = without_unknown(&text, &unknown_settings(old, to), to).lines().map(with_directory).collect();
+    let text: String = LostSettings::new(old, to, program).commented(&text, true).lines().map(with_directory).collect();
     conf::write::replace(file, &text, 0o600).map(drop)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// The installed server plays the new version, and contradicts the table in both directions.
+    #[test]
+    fn the_new_program_decides_which_settings_are_lost() {
+        let directory = crate::version_paths::installed("postgres").into_iter().next();
+        let program = ProgramParameters::new(directory.expect("PostgreSQL is installed").1.join("postgres"));
+        let tables = [["work_mem", "of_a_later_minor"], ["port", "of_a_later_minor"]];
+        let lost =
+            LostSettings { to: 180_000, program: &program, tables: tables.map(|it| it.map(str::to_owned).into()) };
+        let kept = "work_mem = 8MB\nZero_Damaged_Pages off\ninclude_dir 'x'\n#none = 1\n\nan.extension = 1\n";
+        assert_eq!(lost.commented(kept, true), kept);
+        for (line, has_only_parameters, is_lost) in
+            [("of_a_later_minor = 1", false, true), ("of_a_fork = 1", true, true), ("local all all peer", false, false)]
+        {
+            assert_eq!(lost.commented(line, has_only_parameters).starts_with('#'), is_lost, "{line}");
+        }
+    }
 
     #[test]
     fn settings_are_kept_except_those_that_the_new_version_lacks() {
@@ -185,7 +228,7 @@ mod tests {
         files.iter().for_each(|(name, text)| fs::write(old.join(name), text).unwrap());
         symlink("certs/own/a.key", old.join("current.key")).unwrap();
         fs::write(new.join("current.key"), "of another member").unwrap();
-        (0..2).for_each(|_| copy(&old, &new, 180_000).unwrap());
+        (0..2).for_each(|_| copy(&old, &new, 180_000, &ProgramParameters::new(root.path().join("none"))).unwrap());
         assert_eq!(fs::read_link(new.join("current.key")).unwrap(), Path::new("certs/own/a.key"));
         assert_eq!(fs::read_to_string(new.join("current.key")).unwrap(), "key");
         let read = |name: &str| fs::read_to_string(new.join(name)).unwrap_or_else(|_| "(none)".to_owned());

@@ -8,6 +8,7 @@ use crate::PgError;
 use crate::data::control_data::read_control_head;
 use crate::data::data_dir_removal::{self, RetentionLimits, link_target, with_suffix};
 use crate::data::unfinished;
+use crate::program_parameters::ProgramParameters;
 use pgherd_cluster::upgrade::{OldData, UpgradeRecord};
 use pgherd_cluster::{Lsn, SystemId, UnfinishedJob};
 use pgherd_config::dynamic::CACHE_FILE;
@@ -46,14 +47,18 @@ fn find(data_dir: &Path, id: &SystemId) -> Option<PathBuf> {
 }
 
 /// After a replica has copied the data of the other version, gives it its own files from the data that it had. Blocks.
-pub(crate) fn take_own_files_along(data_dir: &Path, upgrade: &UpgradeRecord) -> Result<(), PgError> {
+pub(crate) fn take_own_files_along(
+    data_dir: &Path,
+    upgrade: &UpgradeRecord,
+    program: &ProgramParameters,
+) -> Result<(), PgError> {
     let (before, now) = match upgrade.back_to {
         Some(_) => (&upgrade.to_id, &upgrade.from_id),
         None => (&upgrade.from_id, &upgrade.to_id),
     };
     let has_followed = read_control_head(data_dir).is_some_and(|head| head.system_id.as_ref() == Some(now));
     let old = find(data_dir, before).filter(|_| has_followed);
-    old.map_or(Ok(()), |old| super::configuration::copy_operators_files(&old, data_dir))
+    old.map_or(Ok(()), |old| super::configuration::copy_operators_files(&old, data_dir, program))
 }
 
 /// Describes the data of this system; `None`: this host has none. Blocks.

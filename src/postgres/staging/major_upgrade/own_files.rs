@@ -19,6 +19,7 @@ use crate::create::clone;
 use crate::data::data_dir_removal::{check_movable, link_target, remove_data_dir};
 use crate::data::unfinished;
 use crate::installation::Installation;
+use crate::program_parameters::ProgramParameters;
 use crate::staging::staged_copy;
 use crate::{PgError, blocking};
 use pgherd_cluster::{ControlData, Lsn, SystemId, UnfinishedJob, Upstream};
@@ -175,7 +176,11 @@ pub(crate) async fn follow(
         let session = installation.connect(&installation.rewind_params(leader)).await?;
         download(&session, &package, cancel).await?;
         let (old, new) = (data_dir.clone(), new.clone());
-        blocking(move || build(&old, &new, &control)).await
+        let programs =
+            installation.config().upgrade.as_ref().and_then(|it| installation.programs_for(it.version * 10_000));
+        // Without the new programs, the old ones must not answer for them.
+        let program = installation.program_parameters(Some(programs.as_deref().unwrap_or(Path::new("/dev/null"))));
+        blocking(move || build(&old, &new, &control, &program)).await
     };
     if let Err(error) = built.await {
         staged_copy::discard(installation).await?;
@@ -229,7 +234,7 @@ fn io_error(path: &Path, source: io::Error) -> PgError {
 }
 
 /// Builds the new data directory from the package in it and the old files.
-fn build(old: &Path, new: &Path, control: &ControlData) -> Result<(), PgError> {
+fn build(old: &Path, new: &Path, control: &ControlData, program: &ProgramParameters) -> Result<(), PgError> {
     let refused = |why: String| Err(PgError::Refused(why));
     let path = new.join(PACKAGE);
     let failed = |source| io_error(&path, source);
@@ -263,7 +268,7 @@ fn build(old: &Path, new: &Path, control: &ControlData) -> Result<(), PgError> {
         }
     }
     link_own_files(old, new, &header.links)?;
-    configuration::copy_operators_files(old, new)?;
+    configuration::copy_operators_files(old, new, program)?;
     fs::remove_file(&path).map_err(failed)?;
     File::open(new).and_then(|directory| Ok(rustix::fs::syncfs(directory)?)).map_err(failed)
 }
@@ -353,8 +358,9 @@ mod tests {
             fs::create_dir(&built).unwrap();
             fs::copy(new.join(PACKAGE), built.join(PACKAGE)).unwrap();
         };
+        let program = ProgramParameters::new(built.join("none"));
         bring();
-        build(&replica, &built, &control(5)).unwrap();
+        build(&replica, &built, &control(5), &program).unwrap();
         let read = |name: &str| fs::read_to_string(built.join(name)).ok();
         assert_eq!([read("base/7/1"), read("base/7/2")].map(Option::unwrap), ["rows", "catalogue"]);
         assert_eq!(
@@ -368,14 +374,14 @@ mod tests {
             [const { None }; 4]
         );
         bring();
-        let why = build(&replica, &built, &control(4)).unwrap_err().to_string();
+        let why = build(&replica, &built, &control(4), &program).unwrap_err().to_string();
         assert!(why.contains("ended at the checkpoint"), "{why}");
         bring();
         fs::write(replica.join("base/5/3"), "").unwrap();
-        assert!(build(&replica, &built, &control(5)).unwrap_err().to_string().contains("base/5/3 differs"));
+        assert!(build(&replica, &built, &control(5), &program).unwrap_err().to_string().contains("base/5/3 differs"));
         bring();
         fs::write(replica.join("base/5/1"), "other rows").unwrap();
-        assert!(build(&replica, &built, &control(5)).unwrap_err().to_string().contains("differs"));
+        assert!(build(&replica, &built, &control(5), &program).unwrap_err().to_string().contains("differs"));
         assert!(is_inside("base/5/1") && !is_inside("../x") && !is_inside("/etc/passwd"));
     }
 }

@@ -88,10 +88,10 @@ async fn try_start(
     conversion.create(&properties, cancel).await?;
     let (old, new, to) = (conversion.old.clone(), conversion.new.clone(), conversion.to);
     let (settings, file) = (installation.config_file(), conversion.runtime_dir.join("member.conf"));
-    let written = file.clone();
+    let (written, program) = (file.clone(), installation.program_parameters(Some(programs)));
     blocking(move || {
-        configuration::copy(&old, &new, to)?;
-        configuration::write_settings(&settings, (&old, &new), to, &written)
+        configuration::copy(&old, &new, to, &program)?;
+        configuration::write_settings(&settings, (&old, &new), to, &program, &written)
     })
     .await?;
     let server = async |data_dir| {
@@ -130,11 +130,12 @@ async fn try_start(
 
 /// Copies the new cluster, with the operator's files. Returns the directory, which is discarded with the original.
 async fn standby_data(conversion: Conversion<'_>) -> Result<PathBuf, PgError> {
+    let program = conversion.installation.program_parameters(Some(&conversion.programs));
     let Conversion { old, new, to, .. } = conversion;
     blocking(move || {
         let standby = staged_copy::upgraded_copy(&new);
         configuration::copy_for_standby(&new, &standby)?;
-        configuration::copy(&old, &standby, to).map(|()| standby)
+        configuration::copy(&old, &standby, to, &program).map(|()| standby)
     })
     .await
 }

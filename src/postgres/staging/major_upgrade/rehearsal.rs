@@ -1,6 +1,5 @@
 //! The rehearsal of an upgrade on a copy of the data.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
@@ -20,7 +19,6 @@ use crate::staging::staged_copy::{self, CHECK_QUERY};
 use crate::{PgError, version};
 use pgherd_cluster::as_ms;
 use pgherd_cluster::upgrade::{FaultyIndex, LaterWork, Rehearsal, UpgradeChange, UpgradeObstacle, UpgradeOrder};
-use pgherd_config::parameters;
 
 use super::conversion::{ClusterProperties, Conversion, missing_library};
 use super::inventory::Inventory;
@@ -81,7 +79,7 @@ pub async fn rehearse(
     removed?;
     done("the copy is removed".to_owned());
     rehearsal.obstacles.extend(losses::losses_of_server(installation, order).await?);
-    rehearsal.changes.extend(unknown_parameters(installation, order.to * 10_000)?);
+    rehearsal.changes.extend(unknown_parameters(installation, programs, order.to * 10_000).await);
     rehearsal.obstacles.sort();
     rehearsal.obstacles.dedup();
     rehearsal.changes.sort();
@@ -107,15 +105,17 @@ async fn copy_server(installation: &Installation, copy: &Path, cancel: &Cancella
 }
 
 /// The configured parameters that the new version does not have.
-fn unknown_parameters(installation: &Installation, to: u32) -> Result<Vec<UpgradeChange>, PgError> {
-    let from = version::of_data_dir(&installation.data_dir()).unwrap_or_default();
-    let [old, new]: [BTreeSet<&str>; 2] = [from, to].map(|version| parameters::known(version).collect());
-    let config = installation.config();
-    let names = config.parameters.keys().map(String::as_str);
-    let lost = names.filter(|name| old.contains(name) && !new.contains(name));
-    let what =
-        |name| format!("parameter {name} is left out, because PostgreSQL {} does not have it", version::show(to));
-    Ok(lost.map(|name| UpgradeChange { database: None, what: what(name) }).collect())
+async fn unknown_parameters(installation: &Installation, programs: &Path, to: u32) -> Vec<UpgradeChange> {
+    let [old, new] = [None, Some(programs)].map(|directory| installation.program_parameters(directory));
+    let mut lost = Vec::new();
+    for name in installation.config().parameters.keys() {
+        if new.has(name).await == Some(false) && old.has(name).await == Some(true) {
+            let what =
+                format!("parameter {name} is left out, because PostgreSQL {} does not have it", version::show(to));
+            lost.push(UpgradeChange { database: None, what });
+        }
+    }
+    lost
 }
 
 /// A rehearsal on a copy.
