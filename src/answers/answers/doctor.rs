@@ -163,6 +163,24 @@ mod tests {
     }
 
     #[test]
+    fn a_version_of_etcd_with_a_known_fault_is_a_note() {
+        for (version, end) in [
+            ("3.4.23", "June 2026"),
+            ("3.5.16", "before 3.5.28, a paused server can answer with outdated keys"),
+            ("3.6.8", "before 3.6.9, a paused server can answer with outdated keys"),
+            ("3.5.28", ")"),
+            ("3.6.9", ")"),
+            ("of an unknown version", ")"),
+        ] {
+            let server =
+                |version| StoreServer { address: "a".to_owned(), state: Ok(format!("etcd {version}, leader")) };
+            let servers = ["3.5.30", version, "3.7.0"].map(server).to_vec();
+            let finding = quorum(&StoreHealth { servers, ..StoreHealth::default() }).unwrap();
+            assert!(finding.severity == Severity::Ok && finding.text.ends_with(end), "{finding:?}");
+        }
+    }
+
+    #[test]
     fn an_expiring_token_is_reported() {
         let found = |token_expires_at| token(&StoreHealth { token_expires_at, ..StoreHealth::default() }, 0);
         assert_eq!(found(None), None);

@@ -60,7 +60,8 @@ fn servers(health: &StoreHealth, found: &mut Found) {
     // The version, without the server's role.
     let states = Vec::from_iter(health.servers.iter().filter_map(|it| it.state.as_deref().ok()?.split(',').next()));
     let versions = Vec::from_iter(BTreeSet::from_iter(states.iter().copied())).join(", ");
-    found.setup("quorum", format!("all {all} servers of the DCS answer ({versions})")).value(states.len() as f64);
+    let note = version_note(states.iter().filter_map(|state| state.strip_prefix("etcd ")));
+    found.setup("quorum", format!("all {all} servers of the DCS answer ({versions}){note}")).value(states.len() as f64);
     if let Some(silent) = some(health.servers.iter().filter(|it| it.state.is_err()).map(|it| it.address.as_str())) {
         let text = format!("{} of {all} servers of the DCS do not answer: {}", silent.len(), all_of(&silent));
         let condition = found.raise(DCS_SERVERS_SILENT, text).critical_if(silent.len() >= spare);
@@ -74,8 +75,7 @@ fn servers(health: &StoreHealth, found: &mut Found) {
 fn own_servers(facts: &Facts<'_>, etcd: &EtcdState, found: &mut Found) {
     let (names, silent) = (Vec::from_iter(etcd.voters().map(|host| host.name.as_str())), etcd.silent_voters());
     let versions = BTreeSet::from_iter(etcd.voters().filter_map(|host| host.version.as_deref()));
-    let is_old = versions.iter().any(|version| version.starts_with("3.4."));
-    let age = if is_old { "; its makers have not mended 3.4 since June 2026" } else { "" };
+    let age = version_note(versions.iter().copied());
     let text = format!("the etcd servers of {} answer ({}){age}", all_of(&names), Vec::from_iter(versions).join(", "));
     found.setup("quorum", text).value((names.len() - silent.len()) as f64);
     let needed = etcd.needed_hosts();
@@ -87,4 +87,17 @@ fn own_servers(facts: &Facts<'_>, etcd: &EtcdState, found: &mut Found) {
         let invite = facts.target().ctl("invite", &[]).lead("use three hosts, if need be one with --arbiter");
         found.raise(DCS_WITHOUT_SPARE, text).next(invite);
     }
+}
+
+/// What is known against the oldest of these versions of etcd. It is no condition: distributions offer no other.
+fn version_note<'a>(versions: impl Iterator<Item = &'a str>) -> &'static str {
+    let numbers = |version: &str| Vec::from_iter(version.split(['.', '-', '+']).map_while(|it| it.parse::<u32>().ok()));
+    let versions = BTreeSet::from_iter(versions.map(numbers));
+    let note = versions.iter().find_map(|version| match version[..] {
+        [3, 4, _] => Some("; its makers have not mended 3.4 since June 2026"),
+        [3, 5, 0..28] => Some("; before 3.5.28, a paused server can answer with outdated keys"),
+        [3, 6, 0..9] => Some("; before 3.6.9, a paused server can answer with outdated keys"),
+        _ => None,
+    });
+    note.unwrap_or_default()
 }
