@@ -107,6 +107,8 @@ pub struct RestSettings {
     members: Arc<tokio::sync::Mutex<ResolvedMembers>>,
     pub(super) extra_headers: Vec<(HeaderName, HeaderValue)>,
     pub(super) server_name: String,
+    pub(super) handshake_timeout: Option<Duration>,
+    pub(super) request_timeout: Option<Duration>,
 }
 
 impl RestSettings {
@@ -140,6 +142,8 @@ impl RestSettings {
             members: Arc::default(),
             extra_headers: headers.iter().filter_map(|(name, value)| extra_header(name, value)).collect(),
             server_name: server_name(&config.server_tokens),
+            handshake_timeout: config.handshake_timeout,
+            request_timeout: config.request_timeout,
         })
     }
 

@@ -94,6 +94,7 @@ impl BodyBuffers {
         route: Route,
         headers: &HeaderMap,
         body: Incoming,
+        time_limit: Duration,
     ) -> Result<(RequestBody, BodyPermits), ApiResponse> {
         let Some(announced) = headers.get(CONTENT_LENGTH).filter(|_| route.changes_something()) else {
             return Ok((RequestBody(None), None));
@@ -104,7 +105,7 @@ impl BodyBuffers {
             None => Err(ApiResponse::error_page(StatusCode::BAD_REQUEST)),
             Some(length) if length > longest => Err(ApiResponse::error_page(StatusCode::PAYLOAD_TOO_LARGE)),
             Some(_) if route.endpoint.ignores_body() => Ok((RequestBody(None), None)),
-            Some(length) => match tokio::time::timeout(self.limits.time, self.collect(body, length)).await {
+            Some(length) => match tokio::time::timeout(time_limit, self.collect(body, length)).await {
                 Ok(read) => read,
                 Err(_) => Err(ApiResponse::error_page(StatusCode::REQUEST_TIMEOUT)),
             },

@@ -62,7 +62,7 @@ const MIN_BACKLOG: u32 = 1024;
 pub struct ServerLimits {
     /// Number of connections.
     pub connection_limits: ConnectionLimits,
-    /// Time limit for the TLS handshake, and again for the head of a request.
+    /// Time limit for the TLS handshake, and again for the head of a request, unless the settings have one.
     pub head: Duration,
     /// The same if most connections are in use.
     pub scarce_head: Duration,
@@ -221,7 +221,8 @@ impl RestServer {
             return self.exchange(stream, address, &[], permit).await;
         };
         let handshake = TlsAcceptor::from(tls.config).accept(stream);
-        match tokio::time::timeout(self.head_timeout(permit), handshake).await {
+        let limit = self.head_timeout(permit, |settings| settings.handshake_timeout);
+        match tokio::time::timeout(limit, handshake).await {
             Ok(Ok(stream)) => {
                 let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
                 self.exchange(stream, address, &chain, permit).await;
@@ -232,8 +233,9 @@ impl RestServer {
     }
 
     /// Returns the time limit for the TLS handshake and for the head of a request.
-    fn head_timeout(&self, permit: &ConnectionPermit) -> Duration {
-        if permit.is_scarce() { self.limits.scarce_head } else { self.limits.head }
+    fn head_timeout(&self, permit: &ConnectionPermit, setting: fn(&RestSettings) -> Option<Duration>) -> Duration {
+        let limit = setting(&self.settings.borrow()).unwrap_or(self.limits.head);
+        if permit.is_scarce() { limit.min(self.limits.scarce_head) } else { limit }
     }
 
     /// Serves the requests of a connection. `chain`: the client's certificate and its issuers; empty if the client has
@@ -274,7 +276,7 @@ impl RestServer {
         });
         let mut connection = hyper::server::conn::http1::Builder::new()
             .timer(TokioTimer::new())
-            .header_read_timeout(self.head_timeout(permit))
+            .header_read_timeout(self.head_timeout(permit, |settings| settings.request_timeout))
             .max_buf_size(HEAD_BYTES)
             // A client may close its sending side after the request.
             .half_close(true)
@@ -381,7 +383,8 @@ impl RestServer {
         if route.endpoint.has_optional_body() && head.headers.contains_key(TRANSFER_ENCODING) {
             return Err(ApiResponse::error_page(StatusCode::LENGTH_REQUIRED));
         }
-        let (body, _memory) = self.bodies.read(route, &head.headers, AxumBody::new(body)).await?;
+        let limit = self.settings.borrow().request_timeout.unwrap_or(self.limits.body.time);
+        let (body, _memory) = self.bodies.read(route, &head.headers, AxumBody::new(body), limit).await?;
         permit.set_activity(if route.changes_something() { Activity::Command } else { Activity::ReadRequest });
         let request = ApiRequest {
             route,

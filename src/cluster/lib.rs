@@ -93,7 +93,7 @@ pub use wal_on_disk::WalOnDisk;
 
 /// The version that members publish: the Patroni release with which this program is compatible. Patroni falls back to
 /// older formats if a member publishes a version below 4.0.0.
-pub const COMPATIBLE_VERSION: &str = "4.1.5";
+pub const COMPATIBLE_VERSION: &str = "4.1.6";
 
 /// The version of this program.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");

@@ -1,6 +1,7 @@
 //! The configuration of one member: its YAML files, merged with the `PATRONI_*` variables.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use serde_json::{Map, Value};
 
@@ -121,6 +122,10 @@ pub struct RestApiConfig {
     pub https_extra_headers: BTreeMap<String, String>,
     /// Maximum number of connections that wait to be accepted.
     pub request_queue_size: u32,
+    /// Time limit for a client's TLS handshake. `None`: that of the server.
+    pub handshake_timeout: Option<Duration>,
+    /// Time limit for the head of a request, and again for its body. `None`: those of the server.
+    pub request_timeout: Option<Duration>,
     /// Content of the header `Server`: `original`, `productonly` or `minimal`.
     pub server_tokens: String,
 }
@@ -485,6 +490,7 @@ impl RestApiConfig {
             }
         };
         let queue = section.within("request_queue_size", 0, 4096).unwrap_or(5);
+        let seconds = |key| Some(Duration::from_secs(section.within(key, 1, i32::MAX.into())?.unsigned_abs()));
         if let Some(problem) = section.text("ciphers").and_then(|list| unusable_ciphers(&list)) {
             section.warn("ciphers", format!("{problem}; all of them are enabled instead"));
         }
@@ -504,6 +510,8 @@ impl RestApiConfig {
             http_extra_headers: section.text_map("http_extra_headers"),
             https_extra_headers: section.text_map("https_extra_headers"),
             request_queue_size: u32::try_from(queue).unwrap_or(5),
+            handshake_timeout: seconds("handshake_timeout"),
+            request_timeout: seconds("request_timeout"),
             server_tokens: section.word("server_tokens", &["original", "productonly", "minimal"]).to_owned(),
         };
         if config.is_open() {

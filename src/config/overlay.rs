@@ -72,6 +72,8 @@ const VARIABLES: &[(&str, &str, ValueType)] = &[
     ("RESTAPI_ALLOWLIST_INCLUDE_MEMBERS", "restapi.allowlist_include_members", ValueType::Flag),
     ("RESTAPI_HTTP_EXTRA_HEADERS", "restapi.http_extra_headers", ValueType::Map),
     ("RESTAPI_HTTPS_EXTRA_HEADERS", "restapi.https_extra_headers", ValueType::Map),
+    ("RESTAPI_HANDSHAKE_TIMEOUT", "restapi.handshake_timeout", ValueType::Integer),
+    ("RESTAPI_REQUEST_TIMEOUT", "restapi.request_timeout", ValueType::Integer),
     ("RESTAPI_REQUEST_QUEUE_SIZE", "restapi.request_queue_size", ValueType::Integer),
     ("RESTAPI_SERVER_TOKENS", "restapi.server_tokens", ValueType::Text),
     ("CTL_USERNAME", "ctl.authentication.username", ValueType::Text),

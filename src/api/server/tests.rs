@@ -28,6 +28,8 @@ pub(super) fn config() -> RestApiConfig {
         http_extra_headers: BTreeMap::new(),
         https_extra_headers: BTreeMap::new(),
         request_queue_size: 5,
+        handshake_timeout: None,
+        request_timeout: None,
         server_tokens: "original".to_owned(),
     }
 }
@@ -334,7 +336,7 @@ async fn requests_that_change_something_need_credentials() {
     let (code, head, body) = server.ask("POST", "/reload", None).await;
     assert_eq!((code, body.as_str()), (401, "no auth header received"));
     assert!(head.contains("www-authenticate: basic realm=\"patroni\"") && head.contains("x-extra: yes"), "{head}");
-    assert!(head.contains("server: patroni/4.1.5"), "{head}");
+    assert!(head.contains("server: patroni/4.1.6"), "{head}");
     for wrong in ["Basic x", "basic dTpww6Q6c3M=", "Basic  dTpww6Q6c3M=", "Bearer x", "Basic dTpww6Q6c3M"] {
         let request = format!("POST /reload HTTP/1.1\r\nHost: x\r\nAuthorization: {wrong}\r\n\r\n");
         let (code, _, body) = parse_response(&server.raw(&request).await);
@@ -490,7 +492,7 @@ async fn peers_ask_each_other() {
     assert!(matches!(answers["pg4"], PeerAnswer::Unreachable(_)));
     let status = client.node_status(&url(leader.address)).await.unwrap();
     assert_eq!((status.state.as_str(), status.server_version), ("running", Some(150_018)));
-    assert_eq!(status.agent_version.as_deref(), Some("4.1.5"));
+    assert_eq!(status.agent_version.as_deref(), Some("4.1.6"));
     let refused = client.node_status("http://127.0.0.1:1/patroni").await.unwrap_err();
     assert!(
         matches!(&refused, ClientError::Unreachable { problem, is_timeout: false, .. }

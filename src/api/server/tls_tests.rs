@@ -315,3 +315,22 @@ async fn members_send_credentials_only_to_members_that_the_ca_verifies() {
         assert_eq!(trusting.post(&api_url, "/reload", None).await.unwrap().status, 202, "{cert}");
     }
 }
+
+/// Without these settings, each client would have ten seconds.
+#[tokio::test]
+async fn a_slow_client_has_the_configured_time() {
+    let (certs, limit) = (Certificates::new(), Duration::from_millis(200));
+    let plain = RestApiConfig { request_timeout: Some(limit), ..config() };
+    let tls =
+        RestApiConfig { handshake_timeout: Some(limit), ..certs.server("server.pem", VerifyClient::None, "ca.pem") };
+    for (config, sent, answer) in [
+        (&tls, "", ""),
+        (&plain, "GET /patroni HT", "HTTP/1.1 408"),
+        (&plain, "PATCH /config HTTP/1.1\r\nContent-Length: 9\r\n\r\n{", "HTTP/1.1 408"),
+    ] {
+        let server = TestServer::start(FakeNode::leader(), config).await;
+        let began = tokio::time::Instant::now();
+        assert!(server.raw(sent).await.starts_with(answer), "{sent}");
+        assert!((limit..Duration::from_secs(8)).contains(&began.elapsed()), "{sent}");
+    }
+}

@@ -93,7 +93,7 @@ fn of_file(keys: &[&str]) -> Option<&'static str> {
         ["restapi"] => {
             "listen connect_address authentication auth certfile keyfile keyfile_password cafile ciphers \
              verify_client allowlist allowlist_include_members http_extra_headers https_extra_headers \
-             request_queue_size certificate_roles server_tokens thread_pool_size"
+             request_queue_size handshake_timeout request_timeout certificate_roles server_tokens thread_pool_size"
         }
         ["ctl"] => "authentication auth insecure cacert authority certfile keyfile keyfile_password passfile members",
         ["restapi" | "ctl", "authentication"] => "username password",

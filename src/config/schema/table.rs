@@ -175,6 +175,8 @@ const RESTAPI: &[SchemaEntry] = &[
     May("http_extra_headers", Mapping),
     May("https_extra_headers", Mapping),
     May("request_queue_size", strictly_within(0, 4096)),
+    May("handshake_timeout", strictly_from(1)),
+    May("request_timeout", strictly_from(1)),
     May("server_tokens", ValueRule::OneOf { words: &["minimal", "productonly", "original"], any_case: true }),
 ];
 

@@ -56,9 +56,6 @@ pub(super) struct Service {
     known: Mutex<Option<KnownService>>,
     /// When the last request was sent that had no answer in time. Consul may apply it after later ones.
     unanswered: Mutex<Option<Instant>>,
-    /// When Consul last accepted a change. Because of `EnableTagOverride`, a Consul agent that is comparing its
-    /// services with the catalogue at that moment takes the former tags back.
-    changed: Mutex<Option<Instant>>,
     /// Why the last request failed; `None`: it succeeded.
     failure: Mutex<Option<String>>,
 }
@@ -70,7 +67,6 @@ impl Service {
             id: format!("{scope}/{member}"),
             known: Mutex::default(),
             unanswered: Mutex::default(),
-            changed: Mutex::default(),
             failure: Mutex::default(),
         }
     }
@@ -106,7 +102,7 @@ impl Service {
             // A member that has never registered a service need not deregister it.
             _ if !access.config.register_service && !may_be_outdated && self.known.lock().is_none() => return,
             Task::Nothing => return,
-            Task::Send => self.send(client, &desired).await.inspect(|()| *self.changed.lock() = Some(Instant::now())),
+            Task::Send => self.send(client, &desired).await,
             Task::Compare => match client.service(&self.id).await {
                 Ok(found) if is_registered(&desired, found.as_ref(), may_be_outdated) => Ok(()),
                 Ok(found) => {
@@ -133,9 +129,9 @@ impl Service {
         }
     }
 
-    /// Whether an earlier request, or its tags, may have replaced the last one.
+    /// Whether an earlier request may have replaced the last one.
     fn may_be_outdated(&self, ttl: Duration) -> bool {
-        [&self.unanswered, &self.changed].iter().any(|time| time.lock().is_some_and(|at| at.elapsed() < ttl))
+        self.unanswered.lock().is_some_and(|at| at.elapsed() < ttl)
     }
 
     fn task(&self, desired: &ServiceRegistration, session: Option<&Session>, state: &str, ttl: Duration) -> Task {
@@ -197,7 +193,6 @@ impl Service {
             "ID": self.id,
             "Address": server.host_str()?.trim_matches(['[', ']']),
             "Tags": tags,
-            "EnableTagOverride": true,
             "Check": {
                 "HTTP": check.as_str(),
                 "Interval": config.service_check_interval,
@@ -215,8 +210,8 @@ impl Service {
     }
 }
 
-/// Whether Consul's entry matches. With `EnableTagOverride`, other programs may change the tags in the catalogue, and
-/// the Consul agent adopts them; so usually only the tags of the role count. `exactly`: all tags do.
+/// Whether Consul's entry matches. Other programs may have added tags at the Consul agent, so usually only the tags of
+/// the role count. `exactly`: all tags do.
 fn is_registered(desired: &ServiceRegistration, found: Option<&Value>, exactly: bool) -> bool {
     let (wanted, found) = match (desired, found) {
         (ServiceRegistration::Registered(wanted, _), Some(found)) => (wanted, found),

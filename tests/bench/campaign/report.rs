@@ -329,7 +329,7 @@ impl Row {
         let Setup { agent, mode, ttl, has_witnesses, .. } = self.setup;
         let agent = match agent {
             AgentKind::Pgherd => "pgherd",
-            AgentKind::Patroni => "Patroni 4.1.5",
+            AgentKind::Patroni => "Patroni 4.1.6",
         };
         let mode = match mode {
             Mode::Off => "asynchronous",

@@ -12,11 +12,11 @@ fn the_program_name_selects_pgherdctl_or_patronictl() {
     let link = directory.path().join("patronictl");
     symlink(PROGRAM, &link).unwrap();
     let theirs = Command::new(&link).arg("version").env_clear().output().unwrap();
-    assert_eq!(String::from_utf8_lossy(&theirs.stdout), "patronictl version 4.1.5\n");
+    assert_eq!(String::from_utf8_lossy(&theirs.stdout), "patronictl version 4.1.6\n");
     let ours = Command::new(PROGRAM).arg("version").env_clear().output().unwrap();
     assert!(ours.stdout.starts_with(b"pgherdctl "), "{ours:?}");
     for (program, persona, expected) in [
-        (Path::new(PROGRAM), "patronictl", "patronictl version 4.1.5\n"),
+        (Path::new(PROGRAM), "patronictl", "patronictl version 4.1.6\n"),
         (link.as_path(), "pgherdctl", "pgherdctl "),
         (link.as_path(), "somebody", "patronictl version"),
     ] {

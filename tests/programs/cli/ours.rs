@@ -214,7 +214,7 @@ async fn patronictl_begins_its_output_without_the_dcs() {
     let mut cli = InProcessCli::new();
     cli.reach = pgherd::dcs::memory::Connectivity::Refused;
     let version = output_of(&cli, "patronictl -c ctl.yml version demo", "", &[]).await;
-    assert!(version.contains("\npatronictl version 4.1.5\n\n[stderr]\nError: "), "{version}");
+    assert!(version.contains("\npatronictl version 4.1.6\n\n[stderr]\nError: "), "{version}");
     let list = output_of(&cli, "patronictl -c ctl.yml list -t", "", &[]).await;
     assert!(list.lines().nth(1).is_some_and(|line| line.starts_with("20")), "{list}");
 }

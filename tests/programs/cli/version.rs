@@ -56,7 +56,7 @@ async fn run(cli: &InProcessCli, command: &str) -> CliOutput {
 async fn as_patronictl() {
     let cli = cli().await;
     let output = run(&cli, "patronictl -c ctl.yml version demo pg1 pg2 pg9").await;
-    let expected = "patronictl version 4.1.5\n\npg1: Patroni 4.1.5 PostgreSQL 15.18\npg2: Patroni 4.0.2\n";
+    let expected = "patronictl version 4.1.6\n\npg1: Patroni 4.1.5 PostgreSQL 15.18\npg2: Patroni 4.0.2\n";
     assert_eq!((output.stdout.as_str(), output.exit), (expected, 0));
 }
 

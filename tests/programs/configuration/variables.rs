@@ -18,7 +18,7 @@ const TEXTS: &str = "SCOPE NAME NAMESPACE THREAD_STACK_SIZE LOG_TYPE LOG_LEVEL L
     RAFT_SELF_ADDR RAFT_BIND_ADDR RAFT_DATA_DIR RAFT_PASSWORD CITUS_DATABASE CITUS_HOST ETCD3_USERNAME ETCD3_PASSWORD \
     ETCD_USERNAME ETCD_PASSWORD CONSUL_USERNAME UNKNOWN";
 const INTEGERS: &str = "LOG_MAX_QUEUE_SIZE LOG_FILE_SIZE LOG_FILE_NUM LOG_MODE RESTAPI_REQUEST_QUEUE_SIZE CITUS_GROUP \
-    CONSUL_PORT EXHIBITOR_PORT";
+    CONSUL_PORT EXHIBITOR_PORT RESTAPI_HANDSHAKE_TIMEOUT RESTAPI_REQUEST_TIMEOUT";
 const FLAGS: &str =
     "LOG_DEDUPLICATE_HEARTBEAT_LOGS RESTAPI_ALLOWLIST_INCLUDE_MEMBERS CTL_INSECURE ZOOKEEPER_VERIFY CONSUL_VERIFY";
 const LISTS: &str = "RESTAPI_ALLOWLIST RAFT_PARTNER_ADDRS CONSUL_CHECKS CONSUL_SERVICE_TAGS EXHIBITOR_HOSTS";
@@ -78,12 +78,10 @@ fn every_variable_is_read_as_patroni_reads_it() {
     let variables = variables();
     let script = fixture::fixture_path("variables.py");
     let Some(mut theirs) = fixture::run_python(&script, &json!(variables), &fixture.bin) else { return };
-    // Patroni reads three variables only since 4.1.6. pgherd reads the scheme, and has no use for the other two.
-    let mut remove = |section: &str, key: &str| theirs[section].as_object_mut().unwrap().remove(key);
-    let newer = [remove("consul", "scheme"), remove("consul", "username"), remove("restapi", "thread_pool_size")];
-    let since_4_1_6 = [json!("https"), json!("value of CONSUL_USERNAME"), json!(9)].map(Some);
-    assert!(newer == since_4_1_6 || newer == [None, None, None], "{newer:?}");
-    theirs["consul"]["scheme"] = json!("https");
+    // pgherd has no use for these.
+    for (section, key) in [("consul", "username"), ("restapi", "thread_pool_size")] {
+        assert!(theirs[section].as_object_mut().unwrap().remove(key).is_some(), "{section}.{key}");
+    }
     let (ours, findings) = overlay::from_environment(&variables);
     assert!(findings.is_empty(), "{findings:?}");
     let sorted = |document: &Value| -> BTreeMap<String, BTreeMap<String, Value>> {

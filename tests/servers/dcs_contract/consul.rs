@@ -429,6 +429,7 @@ async fn a_running_member_is_registered_as_a_consul_service() {
     publish(&value("running", "replica"), json!(["b", "z", "replica"])).await;
     let service = services()["demo/a"].clone();
     assert_eq!(service["Service"], "demo");
+    assert_eq!(service["EnableTagOverride"], false);
     assert_eq!((&service["Address"], &service["Port"]), (&json!("127.0.0.1"), &json!(5433)));
     let checks = consul.body("GET", "agent/checks", "");
     assert!(checks.contains("service:demo/a"), "{checks}");

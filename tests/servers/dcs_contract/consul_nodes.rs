@@ -109,7 +109,7 @@ async fn a_service_that_consul_has_removed_is_registered_again() {
     assert!(is_listed());
 }
 
-/// A request that the agent has given up may reach Consul after later ones, and Consul may undo a change of the tags.
+/// A request that the agent has given up may reach Consul after later ones.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_service_with_an_outdated_role_is_registered_again() {
     if !is_installed() {
@@ -153,17 +153,7 @@ async fn a_service_with_an_outdated_role_is_registered_again() {
     arrive(outdated.clone());
     wait_correct(&*dcs).await;
 
-    // Consul has answered, and then takes back the former role or the former `service_tags`.
-    let dcs = member(listed.clone(), "a", LONG);
-    for former in [outdated.clone(), json!(["green", "primary", "master"])] {
-        for _ in 0..2 {
-            dcs.touch_member(&value).await.unwrap();
-        }
-        arrive(former);
-        wait_correct(&*dcs).await;
-    }
-
-    // Long after its last change, the agent looks once per `ttl`.
+    // Otherwise the agent looks once per `ttl`.
     let often = Timing { ttl: Duration::from_secs(4), loop_wait: Duration::from_millis(200), ..LONG };
     let dcs = member(listed, "a", often);
     let run_for = async |time| {
