@@ -53,8 +53,7 @@ const LOCK_TRIES_MS: [u64; 3] = [200, 400, 800];
 
 /// The settings of the operator must not change what the agent's statements do.
 const SESSION_SETTINGS: &str = "SET client_min_messages = error; SET citus.node_connection_timeout = 2000; \
-    SET default_transaction_read_only = off; SET default_transaction_isolation = 'read committed'; \
-    SET lock_timeout = 0; SET idle_in_transaction_session_timeout = '1min'";
+    SET default_transaction_read_only = off; SET idle_in_transaction_session_timeout = '1min'";
 
 /// A change that the rules would make again does not wait for standbys.
 const BEGIN: &str = "BEGIN; SET LOCAL synchronous_commit = local";
@@ -198,18 +197,13 @@ impl CitusSession {
 
     /// Runs one statement there. Returns its only value.
     async fn run_on(&self, group: u32, address: &NodeAddress, statement: Carried<'_>) -> Result<String, PgError> {
-        let statement = &statement.text();
         if group == COORDINATOR {
-            return Ok(self.value(STATEMENT_LIMIT, statement).await?.unwrap_or_default());
+            return Ok(self.value(STATEMENT_LIMIT, &statement.text()).await?.unwrap_or_default());
         }
         if address.is_detached() {
             return Err(PgError::Refused("it is detached".to_owned()));
         }
-        let (host, port, statement) = (escape_literal(&address.host), address.port, escape_literal(statement));
-        let query = format!(
-            "SELECT json_build_array(success, result) FROM master_run_on_worker(ARRAY[{host}], ARRAY[{port}], \
-             ARRAY[{statement}], true)"
-        );
+        let query = format!("SELECT json_build_array(success, result) FROM {}", statement.sent_to(address));
         match self.json::<(bool, String)>(STATEMENT_LIMIT, &query).await? {
             (true, answer) => Ok(answer),
             (false, why) => Err(PgError::Refused(why.trim().to_owned())),

@@ -436,8 +436,6 @@ impl Installation {
     ) -> Result<PgSession, ConnectionFailure> {
         let mut params = self.superuser_params();
         params.dbname = database.map(str::to_owned).or(params.dbname);
-        // A standby refuses serializable transactions.
-        params.extra.push((OPTIONS.to_owned(), r"-c default_transaction_isolation=read\ committed".to_owned()));
         self.connect_untracked(params, application, limit).await
     }
 

@@ -58,7 +58,7 @@ impl DebianServer {
         // Only root may take the port from a service.
         let Some(server) = found.filter(|_| writer.user.is_some()) else { return Ok(None) };
         let mut psql = writer.command(Path::new("psql"));
-        psql.env("PGOPTIONS", "-c search_path=pg_catalog -c role=none");
+        psql.env("PGOPTIONS", pgherd_postgres::client::limits::lifting_options(None));
         let count = output(psql.args(["--cluster", &server.title(), "-XAtwd", "postgres", "-c", OBJECTS]), "");
         if count.as_ref().is_ok_and(|count| count.trim() == "0") {
             return Ok(Some(server));

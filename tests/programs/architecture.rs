@@ -63,7 +63,7 @@ const CRATE_USERS: &[(&str, &[&str])] = &[
 ];
 
 /// The code of every source file, by its path in `src`. Paths in it are written as if all layers were one crate.
-fn sources() -> BTreeMap<String, String> {
+pub(crate) fn sources() -> BTreeMap<String, String> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let mut found = BTreeMap::new();
     let mut queue: Vec<PathBuf> = vec![root.clone()];
@@ -87,7 +87,7 @@ fn sources() -> BTreeMap<String, String> {
 }
 
 /// Whether a source file contains only tests, or what only tests use.
-fn is_test(file: &str) -> bool {
+pub(crate) fn is_test(file: &str) -> bool {
     ["cluster/builder.rs", "testing/"].iter().any(|path| file.starts_with(path))
         || file.ends_with("/fixtures.rs")
         || file.ends_with("/fake.rs")

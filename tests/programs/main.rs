@@ -11,6 +11,7 @@ mod configuration;
 mod generated;
 mod guard;
 mod schemas;
+mod sessions;
 #[path = "../support/mod.rs"]
 mod support;
 mod tiers;

@@ -62,6 +62,8 @@ pub struct Cluster {
     pub environment: Vec<(String, String)>,
     /// Connect to PostgreSQL through the Unix socket in the cluster's directory instead of TCP.
     pub through_socket: bool,
+    /// More keywords for the test's own connections.
+    pub(super) dsn_suffix: &'static str,
     store: Option<Server>,
     dir: TempDir,
     dynamic: Value,
@@ -129,6 +131,7 @@ impl Cluster {
             over_tls: None,
             environment: Vec::new(),
             through_socket: false,
+            dsn_suffix: "",
             store,
             dir,
             dynamic,
@@ -493,8 +496,8 @@ impl Cluster {
     pub fn dsn(&self, i: usize) -> String {
         let host = if self.through_socket { self.dir.path().display().to_string() } else { self.members[i].address() };
         format!(
-            "host={host} port={} user=postgres password={PASSWORD} dbname=postgres connect_timeout=2",
-            self.members[i].pg_port
+            "host={host} port={} user=postgres password={PASSWORD} dbname=postgres connect_timeout=2{}",
+            self.members[i].pg_port, self.dsn_suffix
         )
     }
 

@@ -21,6 +21,7 @@ pub mod processes;
 pub mod proxy;
 pub mod screen;
 pub mod services;
+pub mod shadows;
 pub mod small_disk;
 pub mod stores;
 pub mod unprivileged;

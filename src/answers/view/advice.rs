@@ -114,8 +114,7 @@ impl Target<'_> {
         self.ctl("edit-config", &["--undo"])
     }
 
-    /// Runs statements on the server of a member, each in a transaction of its own. The superuser runs them, so they
-    /// must name a function with its schema if a user's function could fit its arguments better.
+    /// Runs statements on the server of a member, each in a transaction of its own.
     pub fn sql_on(self, member: &str, statements: &[&str]) -> Step {
         self.sql(&["-m", member], statements)
     }
@@ -129,10 +128,17 @@ impl Target<'_> {
     }
 
     fn sql(self, options: &[&str], statements: &[&str]) -> Step {
-        let statements = Vec::from_iter(statements.iter().flat_map(|statement| ["-c", statement]));
+        // Roles, databases and settings have no schema.
+        let uses_path =
+            statements.iter().any(|statement| statement.contains("SELECT") || statement.contains("FUNCTION"));
+        let statements = uses_path.then_some(ONLY_CATALOG).into_iter().chain(statements.iter().copied());
+        let statements = Vec::from_iter(statements.flat_map(|statement| ["-c", statement]));
         self.ctl("psql", &[options, &["--"], &statements[..]].concat())
     }
 }
+
+/// Precedes the statements that a superuser is advised to run, so that no name in them means an object of a user.
+pub const ONLY_CATALOG: &str = "SET search_path = pg_catalog";
 
 /// A name from outside as an identifier of SQL.
 pub fn sql_name(name: &str) -> String {

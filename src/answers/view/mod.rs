@@ -23,7 +23,7 @@ mod text;
 mod two_sites;
 mod upgrade;
 
-pub use advice::{Step, Target, sql_name, sql_text};
+pub use advice::{ONLY_CATALOG, Step, Target, sql_name, sql_text};
 pub use citus::{advice_in_group, groups_report};
 pub use commits::{Change, WaitingCommits};
 pub use demand::{Confirmation, Demand, Sender};

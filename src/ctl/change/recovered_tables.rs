@@ -2,7 +2,7 @@
 
 use super::cluster_session::ClusterSession;
 use crate::CtlError;
-use pgherd_answers::view::{bytes, counted};
+use pgherd_answers::view::{ONLY_CATALOG, bytes, counted};
 use pgherd_cluster::lost_tables::{RecoveredDatabase, RecoveredTable, RecoveredTables, TableSelection};
 
 pub(crate) fn print(
@@ -76,7 +76,12 @@ fn report(session: &ClusterSession<'_>, recovered: &RecoveredTables, is_beside: 
     advise(session, "To add the rows that the remaining tables lack", &statements(&present))?;
     if !recovered.definitions.is_empty() {
         session.message("Then, to create what was not copied, as far as what it refers to exists:")?;
-        recovered.definitions.iter().try_for_each(|statement| session.verbatim(&format!("  {statement};")))?;
+        let definitions = recovered.definitions.iter().map(String::as_str);
+        // Event triggers may rely on the usual search path.
+        let before = [ONLY_CATALOG, "SET session_replication_role = replica"];
+        let after = ["RESET session_replication_role", "RESET search_path"];
+        let mut statements = before.into_iter().chain(definitions).chain(after);
+        statements.try_for_each(|statement| session.verbatim(&format!("  {statement};")))?;
     }
     for RecoveredTable { original, copy, schema, exists, .. } in
         recovered.tables.iter().filter(|it| it.statements.is_empty())

@@ -8,6 +8,7 @@ use postgres_protocol::message::frontend;
 use tokio::time::timeout;
 use tokio_postgres::fallible_iterator::FallibleIterator;
 
+use pgherd_postgres::client::limits;
 use pgherd_postgres::client::wire::{ServerError, WireConnection, WireError, columns};
 
 use super::libpq::DatabaseLogin;
@@ -86,7 +87,20 @@ pub struct QueryConnection {
 }
 
 impl QueryConnection {
-    /// Connects within 5 seconds.
+    /// Connects for pgherd's own statements, on which the settings of the database and the role then have no effect.
+    pub(crate) async fn open_guarded(login: &DatabaseLogin, more_options: &str) -> Result<Self, SqlError> {
+        let mut login = login.clone();
+        let given = String::from_iter(login.parameters.extract_if(.., |(name, _)| name == "options").map(|it| it.1));
+        // The last value of a setting counts.
+        let options = format!("{given} {} {more_options}", limits::lifting_options(None));
+        login.parameters.push(("options".to_owned(), options));
+        let mut connection = Self::open(&login).await?;
+        let lifted = timeout(CONNECT_TIMEOUT, connection.run(&limits::lifting_of_newer_versions())).await;
+        lifted.map_err(|_| SqlError::Lost("no answer after the login".to_owned()))??;
+        Ok(connection)
+    }
+
+    /// Connects within 5 seconds, for the operator's statements or to a pooler.
     pub async fn open(login: &DatabaseLogin) -> Result<Self, SqlError> {
         let address = server_address(login).await?;
         let parameters: Vec<(&str, &str)> =

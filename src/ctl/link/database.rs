@@ -14,17 +14,14 @@ use crate::{CtlError, Exit};
 use pgherd_cluster::link::APPLICATION;
 use pgherd_postgres::client::libpq::PgEnvironment;
 
-/// They override what the owner of a database has set, and make both sides print equal values alike.
-pub(super) const OPTIONS: &str = "-c search_path=pg_catalog,pg_temp -c role=none -c row_security=off \
-    -c default_transaction_read_only=off -c default_transaction_isolation=read\\ committed -c synchronous_commit=on \
-    -c statement_timeout=0 -c lock_timeout=20s -c idle_in_transaction_session_timeout=0 -c jit=off \
-    -c standard_conforming_strings=on -c quote_all_identifiers=off -c array_nulls=on -c xmloption=content \
-    -c datestyle=ISO,YMD -c intervalstyle=postgres -c timezone=UTC -c extra_float_digits=3 -c bytea_output=hex \
-    -c lc_monetary=C -c tcp_keepalives_idle=10 -c tcp_keepalives_interval=3 -c tcp_keepalives_count=3";
+/// Beyond those of every guarded session. They make both sides print equal values alike.
+pub(super) const OPTIONS: &str = "-c row_security=off -c synchronous_commit=on -c lock_timeout=20s -c jit=off \
+    -c xmloption=content -c datestyle=ISO,YMD -c intervalstyle=postgres -c timezone=UTC -c extra_float_digits=3 \
+    -c bytea_output=hex -c lc_monetary=C -c tcp_keepalives_idle=10 -c tcp_keepalives_interval=3 -c tcp_keepalives_count=3";
 
 /// The settings that not every version or role has. With `replica`, no ordinary trigger or event trigger fires.
 const SESSION: &str = "SELECT set_config(name, value, false) FROM pg_settings JOIN (VALUES \
-      ('idle_session_timeout', '0'), ('transaction_timeout', '0'), ('client_connection_check_interval', '1000'), \
+      ('client_connection_check_interval', '1000'), \
       ('session_replication_role', 'replica'), ('event_triggers', 'off')) wanted (name, value) USING (name) \
     WHERE context = 'user' OR current_setting('is_superuser')::bool; \
     SELECT json_build_object('version', current_setting('server_version_num')::int, \
@@ -153,7 +150,7 @@ impl LinkDatabase {
         let DatabaseAddress { dbname, environment, .. } = &self.address;
         let given = LoginArgs { database: Some(dbname.clone()), ..LoginArgs::default() };
         let mut login = libpq::login(host, port, &given, environment)?;
-        let parameters = [("database", dbname.as_str()), ("application_name", APPLICATION), ("options", OPTIONS)];
+        let parameters = [("database", dbname.as_str()), ("application_name", APPLICATION)];
         login.parameters = parameters.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
         login.target.address = None;
         Ok(login)
@@ -163,7 +160,8 @@ impl LinkDatabase {
     pub(super) async fn unfit_server(&self) -> Result<Option<String>, CtlError> {
         for (host, port) in &self.address.servers {
             let login = self.login(host, *port)?;
-            let asked = timeout(LIMIT, async { QueryConnection::open(&login).await?.run(NEEDS).await });
+            let asked =
+                timeout(LIMIT, async { QueryConnection::open_guarded(&login, OPTIONS).await?.run(NEEDS).await });
             let lack = match Box::pin(asked).await {
                 Ok(Ok(outputs)) => first_column(outputs).pop(),
                 Ok(Err(SqlError::Server(error))) if error.code == NO_LOCALE => Some(error.message),
@@ -186,11 +184,11 @@ impl LinkDatabase {
         let first = self.facts.get().unwrap_or_default().server;
         for (server, (host, port)) in servers.iter().enumerate().cycle().skip(first).take(servers.len()) {
             let mut login = self.login(host, *port)?;
-            let mut opened = QueryConnection::open(&login).await;
+            let mut opened = QueryConnection::open_guarded(&login, OPTIONS).await;
             // The limit of a closed database does not apply to replication connections, which can run SQL, too.
             if matches!(&opened, Err(SqlError::Connection { code: Some(code), .. }) if code == CLOSED) {
                 login.parameters.push(("replication".to_owned(), "database".to_owned()));
-                opened = QueryConnection::open(&login).await.or(opened);
+                opened = QueryConnection::open_guarded(&login, OPTIONS).await.or(opened);
             }
             match opened {
                 Ok(mut connection) => {

@@ -154,7 +154,7 @@ impl Link<'_> {
         );
         for name in source.texts(&collations).await? {
             let next = "install its locale on all members, restart them, and run in the database postgres: \
-                        SELECT pg_import_system_collations('pg_catalog')";
+                        SELECT pg_catalog.pg_import_system_collations('pg_catalog')";
             found.push(LinkObstacle::new(format!("{}: collation {name} is missing", target.label()), next));
         }
         Ok(found)

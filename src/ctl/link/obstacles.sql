@@ -55,6 +55,11 @@ UNION ALL SELECT text, next, NULL, NULL FROM (
     UNION SELECT 'with array_nulls = off, the copy would turn NULL in arrays into text', format('ALTER DATABASE %I RESET array_nulls', datname)
         FROM pg_db_role_setting JOIN pg_database d ON d.oid = setdatabase, unnest(setconfig) setting
         WHERE datname = current_database() AND setrole = 0 AND setting ~* '^array_nulls=(of|f|n|0)'
+    -- The subscriber gets this setting, and its copy would convert the text a second time.
+    UNION SELECT format('with %s, the copy would garble all characters beyond ASCII', setting), format('ALTER DATABASE %I RESET client_encoding', datname)
+        FROM pg_db_role_setting JOIN pg_database d ON d.oid = setdatabase, unnest(setconfig) setting
+        WHERE datname = current_database() AND setrole = 0 AND encoding <> 0
+        AND pg_char_to_encoding(substring(setting FROM '^client_encoding=(.*)')::name) NOT IN (0, encoding)
 ) rights (text, next)
 UNION ALL SELECT format('a link carries no large objects, and the database has %s', count(*)),
        'store them as bytea, or copy them yourself', NULL, 'large-objects' FROM pg_largeobject_metadata HAVING count(*) > 0

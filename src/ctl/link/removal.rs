@@ -15,7 +15,8 @@ impl Link<'_> {
     pub(super) fn by_hand(&self, name: &str) -> String {
         let role = self.settings().context.map(|_| format!(" DROP OWNED BY {name}; DROP ROLE {name};"));
         format!(
-            "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = '{name}'; \
+            "SELECT pg_catalog.pg_drop_replication_slot(slot_name) FROM pg_catalog.pg_replication_slots \
+             WHERE slot_name OPERATOR(pg_catalog.=) '{name}'; \
              DROP PUBLICATION IF EXISTS {name}; DROP SCHEMA IF EXISTS pgherd_link CASCADE;{}",
             role.unwrap_or_default()
         )

@@ -18,6 +18,7 @@ use crate::CtlError;
 use pgherd_cluster::link::LinkSide::{self, Source, Target};
 use pgherd_cluster::link::{LinkPhase, LinkTurn};
 use pgherd_operations::link::turns::TurnStore as _;
+use pgherd_postgres::client::limits::lifting_options;
 use pgherd_postgres::client::pgpass::escape_value;
 use pgherd_postgres::queries::CREATE_DATABASE;
 use pgherd_postgres::version_paths;
@@ -66,15 +67,15 @@ fn failures(output: &str) -> Vec<String> {
 
 /// Runs `pg_dump` or `pg_restore` on a database. The password is in its environment.
 async fn run(program: &Path, database: &LinkDatabase, options: &str, args: &[&str]) -> Result<Output, CtlError> {
-    let (address, server) = (&database.address, database.facts().await?.server);
-    let (host, port) = &address.servers[server];
+    let (address, facts) = (&database.address, database.facts().await?);
+    let (host, port) = &address.servers[facts.server];
     let mut command = Command::new(program);
     command
         .env_clear()
         .envs(&address.environment)
         .env_remove("PGHOSTADDR")
         .env("LC_ALL", "C")
-        .env("PGOPTIONS", options);
+        .env("PGOPTIONS", format!("{} {options}", lifting_options(Some(facts.version))));
     command
         .arg(format!("--dbname=host={host} port={port} connect_timeout=10 dbname={}", escape_value(&address.dbname)));
     let output = command.arg("--no-password").args(args).stdin(Stdio::null()).kill_on_drop(true).output().await;

@@ -30,7 +30,7 @@ const TTL: [Duration; 2] = [Duration::from_secs(8), Duration::from_secs(90)];
 
 /// Settings of the sender. With row security, it would silently copy only some rows.
 const SENDER: &str = "-c row_security=off -c statement_timeout=0 -c idle_in_transaction_session_timeout=0 \
-                      -c datestyle=ISO -c intervalstyle=postgres -c extra_float_digits=3";
+                      -c datestyle=ISO -c intervalstyle=postgres -c extra_float_digits=3 -c role=none";
 
 /// How long the processes of a disabled subscription may take to end.
 const STOP_LIMIT: Duration = Duration::from_secs(20);

@@ -45,7 +45,7 @@ pub(crate) fn warnings(cluster: &str, changed: &[String], after: &Value, reports
             _ if !present.contains(&one.setting) => "that value stays in force".to_owned(),
             // Each member has its own `postgresql.auto.conf`.
             Some((statement, word)) if statement.starts_with("ALTER SYSTEM") => {
-                let reset = format!("-- -c {word} -c 'SELECT pg_reload_conf()'");
+                let reset = format!("-- -c {word} -c 'SELECT pg_catalog.pg_reload_conf()'");
                 let each =
                     members.iter().map(|member| format!("pgherdctl psql {cluster} -m {} {reset}", shell_quote(member)));
                 format!("to remove that: {}", Vec::from_iter(each).join("; "))

@@ -122,7 +122,7 @@ fn review_unknown(cx: &mut Context<'_>, view: &ClusterView, slot: &SlotState, be
     let (name, seconds, watched) = (&slot.name, grace_ms(cx) / 1000, watch(cx, slot, before));
     if slot.is_initial_copy() {
         if watched.is_news {
-            let query = format!("\"SELECT pg_drop_replication_slot('{name}')\"");
+            let query = format!("\"SELECT pg_catalog.pg_drop_replication_slot('{name}')\"");
             let (scope, me) = (shell_quote(&cx.seen.node.scope), shell_quote(cx.me()));
             cx.warn(format!(
                 "Replication slot '{name}' of a subscription's initial copy keeps WAL, and nobody has used it for \

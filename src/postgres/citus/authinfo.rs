@@ -4,6 +4,7 @@
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use tokio_postgres::Client;
 
+use super::carried::Carried;
 use crate::PgError;
 use crate::client::connection::in_time;
 use crate::client::passwords;
@@ -49,10 +50,10 @@ pub fn undoing(role: &str) -> String {
 /// The query for the workers to which a superuser gets no new connection, each with the cause.
 pub fn closed_workers(role: &str) -> String {
     format!(
-        "SET LOCAL ROLE {}; SELECT format('group %s: %s', groupid, result) FROM pg_catalog.pg_dist_node, \
-         master_run_on_worker(ARRAY[nodename], ARRAY[nodeport], ARRAY['SELECT 1'], true) \
+        "SET LOCAL ROLE {}; SELECT format('group %s: %s', groupid, result) FROM pg_catalog.pg_dist_node, {} \
          WHERE noderole = 'primary' AND isactive AND groupid <> {COORDINATOR} AND NOT success",
-        escape_identifier(role)
+        escape_identifier(role),
+        Carried::Login.sent_to_row()
     )
 }
 

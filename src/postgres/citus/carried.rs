@@ -4,7 +4,7 @@
 //! operators. Citus returns only the first result, so no `SET` can come before a query. Each query therefore names the
 //! schema of every table, function, type and operator.
 
-use pgherd_cluster::citus::COORDINATOR;
+use pgherd_cluster::citus::{COORDINATOR, NodeAddress};
 use postgres_protocol::escape::escape_literal;
 
 /// A hash of the addresses and roles in `pg_dist_node`.
@@ -38,6 +38,8 @@ const SHARD_SIZES: &str = "SELECT pg_catalog.json_object_agg(shardid, pg_catalog
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Carried<'a> {
+    /// Only proves that the login works.
+    Login,
     /// Asks a server of this group for its [`NodeAnswer`](pgherd_cluster::citus::NodeAnswer).
     Question(u32),
     /// Asks a primary when it was started. A standby returns no value.
@@ -55,8 +57,23 @@ pub(super) enum Carried<'a> {
 }
 
 impl Carried<'_> {
+    /// The call that runs it on a server, for a `FROM` clause. Its row has `success` and `result`.
+    pub(super) fn sent_to(self, address: &NodeAddress) -> String {
+        self.call(&escape_literal(&address.host), &address.port.to_string())
+    }
+
+    /// The same for the server in the present row of `pg_dist_node`.
+    pub(super) fn sent_to_row(self) -> String {
+        self.call("nodename", "nodeport")
+    }
+
+    fn call(self, host: &str, port: &str) -> String {
+        format!("master_run_on_worker(ARRAY[{host}], ARRAY[{port}], ARRAY[{}], true)", escape_literal(&self.text()))
+    }
+
     pub(super) fn text(self) -> String {
         match self {
+            Self::Login => "SELECT 1".to_owned(),
             Self::Question(group) => question(group),
             Self::PrimarySince => format!("SELECT CASE WHEN NOT {IS_STANDBY} THEN {STARTED} END"),
             Self::PreparedBy(group) => format!("SELECT CASE WHEN NOT {IS_STANDBY} THEN ({}) END", prepared_by(group)),
@@ -67,7 +84,8 @@ impl Carried<'_> {
             Self::ShardSizes => SHARD_SIZES.to_owned(),
             Self::SwitchWal => "SELECT pg_catalog.pg_walfile_name(pg_catalog.pg_switch_wal())".to_owned(),
             Self::Block(statements) => {
-                let block = format!("BEGIN SET LOCAL search_path = pg_catalog; SET LOCAL ROLE NONE; {statements} END");
+                let block =
+                    format!("BEGIN SET LOCAL search_path = pg_catalog, pg_temp; SET LOCAL ROLE NONE; {statements} END");
                 format!("DO {}", escape_literal(&block))
             }
         }
@@ -114,6 +132,7 @@ mod tests {
     #[test]
     fn no_query_uses_the_search_path() {
         for query in [
+            Carried::Login,
             Carried::Question(1),
             Carried::PreparedBy(1),
             Carried::PrimarySince,

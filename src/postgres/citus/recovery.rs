@@ -75,20 +75,15 @@ impl CitusSession {
     /// Waits until no failover of another group can make a committed transaction a prepared one again.
     async fn await_standbys_of_others(&self) -> Result<(), PgError> {
         let query = format!(
-            "SELECT min((SELECT format('group %s: %s', groupid, result) FROM master_run_on_worker(ARRAY[nodename], \
-             ARRAY[nodeport], ARRAY[{}], true) WHERE NOT success)) FROM {RECORDED}",
-            escape_literal(&AWAIT_STANDBYS.text())
+            "SELECT min((SELECT format('group %s: %s', groupid, result) FROM {} WHERE NOT success)) FROM {RECORDED}",
+            AWAIT_STANDBYS.sent_to_row()
         );
         let failure = self.value(STATEMENT_LIMIT, &query).await.unwrap_or_else(|error| Some(error.to_string()));
         failure.map_or(Ok(()), |why| Err(PgError::Refused(format!("another group's standbys may lack commits: {why}"))))
     }
 
     async fn sightings(&self) -> Result<Sightings, PgError> {
-        let since = format!(
-            "SELECT nullif(result, '') FROM master_run_on_worker(ARRAY[nodename], ARRAY[nodeport], ARRAY[{}], true) \
-             WHERE success",
-            escape_literal(&Carried::PrimarySince.text())
-        );
+        let since = format!("SELECT nullif(result, '') FROM {} WHERE success", Carried::PrimarySince.sent_to_row());
         let query = format!(
             "SELECT coalesce(json_object_agg(groupid, json_build_object('row_version', xmin::text, 'primary_since', \
              ({since}))), '{{}}') FROM {RECORDED}"
@@ -117,7 +112,7 @@ impl CitusSession {
     /// Ends the transactions that a removed group has begun in others, and detaches it, so that its clients begin no
     /// more. Only that group knows whether they are committed.
     pub async fn retire(&self, group: u32, primary: &NodeAddress) -> Result<(), PgError> {
-        let (count, end_clients) = (escape_literal(&Carried::PreparedBy(group).text()), end_clients(0));
+        let (count, end_clients) = (Carried::PreparedBy(group).sent_to_row(), end_clients(0));
         // A removed group gets no more metadata, so it has missed each failover since.
         let rows = self.metadata().await?.nodes;
         let follow: String = rows.iter().filter(|row| row.is_primary).map(set_address).collect();
@@ -126,8 +121,7 @@ impl CitusSession {
             "IF EXISTS (SELECT FROM pg_dist_node WHERE nodename LIKE '%{DETACHED}') THEN RETURN; END IF; \
              {} {ONLY_PRIMARIES} {follow} PERFORM recover_prepared_transactions(); \
              IF EXISTS (SELECT FROM pg_dist_node WHERE CASE WHEN noderole = 'primary' AND isactive AND groupid <> {group} \
-                THEN NOT EXISTS (SELECT FROM master_run_on_worker(ARRAY[nodename], ARRAY[nodeport], ARRAY[{count}], true) \
-                WHERE success AND result = '0') END) \
+                THEN NOT EXISTS (SELECT FROM {count} WHERE success AND result = '0') END) \
              THEN RAISE 'another group may still have prepared transactions of group {group}'; END IF; \
              {end_clients} LOCK pg_dist_node; PERFORM pg_stat_clear_snapshot(); {end_clients} {}",
             hold_commits(2000),

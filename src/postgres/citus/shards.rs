@@ -5,15 +5,14 @@ use super::{CitusSession, STATEMENT_LIMIT, WORKERS_LIMIT, arguments};
 use crate::PgError;
 use pgherd_cluster::citus::NodeAddress;
 use pgherd_cluster::citus::shards::{DatabaseShards, MoveJob, MoveOrder};
-use postgres_protocol::escape::escape_literal;
 
 /// Asks all workers. The shards of one that does not answer are missing.
 fn sizes() -> String {
     format!(
-        "(SELECT key::bigint AS shardid, max(value::bigint) AS size FROM pg_dist_node, master_run_on_worker(ARRAY[nodename], \
-         ARRAY[nodeport], ARRAY[{}], true), json_each_text(CASE WHEN success THEN nullif(result, '')::json END) \
+        "(SELECT key::bigint AS shardid, max(value::bigint) AS size FROM pg_dist_node, {}, \
+         json_each_text(CASE WHEN success THEN nullif(result, '')::json END) \
          WHERE noderole = 'primary' AND isactive GROUP BY 1) sizes",
-        escape_literal(&Carried::ShardSizes.text())
+        Carried::ShardSizes.sent_to_row()
     )
 }
 

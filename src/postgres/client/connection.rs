@@ -268,14 +268,15 @@ async fn try_transport(
         noted.get_or_init(Instant::now);
     });
     let session = PgSession { client, _task: task, home: Handle::current().id(), ended };
-    if !lifting.is_empty() {
-        session.batch_execute(&lifting).await.map_err(|error| (ConnectionFailure::classify(&error), false))?;
-    }
+    session.batch_execute(&lifting).await.map_err(|error| (ConnectionFailure::classify(&error), false))?;
     Ok(session)
 }
 
+/// Whether the server refuses writes. What the owner of the database has set does not count.
 async fn is_read_only(session: &PgSession) -> bool {
-    let messages = session.simple_query("SHOW transaction_read_only").await.unwrap_or_default();
+    let query = "SELECT current_setting('transaction_read_only') FROM pg_settings \
+                 WHERE name = 'default_transaction_read_only' AND (source <> 'database' OR pg_is_in_recovery())";
+    let messages = session.simple_query(query).await.unwrap_or_default();
     messages.iter().any(|message| matches!(message, SimpleQueryMessage::Row(row) if row.get(0) == Some("on")))
 }
 
@@ -293,11 +294,7 @@ fn client_config(target: &ConnectionTarget, params: &ConnParams, application: &s
         ChannelBindingMode::Require => ChannelBinding::Require,
     });
     let more = params.extra.iter().filter(|(name, _)| name == OPTIONS).map(|(_, value)| format!(" {value}"));
-    // The owner of a database can set each of these.
-    config.options(format!(
-        "-c statement_timeout=2000 -c search_path=pg_catalog -c role=none{}",
-        more.collect::<String>()
-    ));
+    config.options(format!("-c statement_timeout=2000 {}{}", limits::AT_LOGIN, more.collect::<String>()));
     config
 }
 

@@ -30,18 +30,23 @@ static FIXED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 ///
 /// Fails if the file cannot be written. Then the old file is unchanged, unless it had to be overwritten in place.
 pub fn replace(path: &Path, text: &str, mode: u32) -> Result<bool, PgError> {
+    replace_bytes(path, text.as_bytes(), mode)
+}
+
+/// Like [`replace`], for a text in any encoding.
+pub(crate) fn replace_bytes(path: &Path, text: &[u8], mode: u32) -> Result<bool, PgError> {
     let failed = |source| PgError::Io { path: path.display().to_string(), source };
     // If the path is a link, replace its target and keep the link.
     let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
-    if fs::read(&path).is_ok_and(|present| present == text.as_bytes()) {
+    if fs::read(&path).is_ok_and(|present| present == text) {
         if mode == PRIVATE {
             close(&path);
         }
         return Ok(false);
     }
-    match files::replace(&path, text.as_bytes(), mode) {
+    match files::replace(&path, text, mode) {
         Err(error) if is_fixed(&error) && path.is_file() => {
-            in_place(&path, text.as_bytes()).map_err(failed)?;
+            in_place(&path, text).map_err(failed)?;
             if FIXED.lock().insert(path.clone()) {
                 tracing::warn!(
                     "{} cannot be replaced atomically ({error}), so it is written in place: a crash of the machine \

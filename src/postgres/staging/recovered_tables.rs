@@ -18,6 +18,7 @@ use crate::PgError;
 use crate::client::connection::{CONNECT_LIMIT, PgSession, describe};
 use crate::installation::Installation;
 
+mod admission;
 mod contents;
 mod gone_roles;
 mod loader;
@@ -230,6 +231,7 @@ async fn copy_schema(transfer: &Transfer<'_>) -> Result<RecoveredTables, PgError
         let mut found = separated.with_rows(&loaded.rows);
         found.left_out.extend(loaded.left_out.iter().map(|it| it.replace(INCOMPLETE_SCHEMA, &selection.into)));
         found.warnings.extend(gone_roles::drop_unused(&live, &gone).await?);
+        found.warnings.extend(user_code::warning(&live, INCOMPLETE_SCHEMA, &found.tables).await?);
         run(format!("ALTER SCHEMA {INCOMPLETE_SCHEMA} RENAME TO {}", quoted(&selection.into))).await?;
         Ok::<_, PgError>(found)
     };

@@ -13,6 +13,7 @@ use tokio_postgres::{Client, NoTls};
 
 use super::diagnostics::live_view;
 use crate::support::harness::{AgentKind, Cluster, PASSWORD, Store, signal, stderr};
+use crate::support::shadows::MEANINGS;
 use crate::support::wait::Wait;
 use crate::views::{
     ASKING, Views, assert_quiet, assert_quiet_during, conditions, is_alerted, paste, scrape, wait_named, wait_named_by,
@@ -93,7 +94,10 @@ async fn cluster() -> Cluster {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_view_says_why_an_application_cannot_write() {
-    let cluster = cluster().await;
+    let mut cluster = cluster().await;
+    for database in ["postgres", "shop"] {
+        cluster.shadow(&format!("{} dbname={database}", cluster.dsn(0)), &MEANINGS);
+    }
     run(&cluster, 0, &["ALTER SYSTEM SET default_transaction_read_only = on", "SELECT pg_reload_conf()"]).await;
     let steps = wait_named(&cluster, writes::READ_ONLY, "ALTER SYSTEM");
     assert!(write(&cluster).await.is_err() && stderr(&cluster.ctl(&["forecast"])).contains("has an outage"));
@@ -107,6 +111,7 @@ async fn every_view_says_why_an_application_cannot_write() {
     paste(&cluster, &wait_named(&cluster, writes::STATEMENTS_LOCKED, "is idle")[0]);
     wait_calm(&cluster).await;
     written.await.unwrap().unwrap();
+    cluster.assert_no_shadow_ran();
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,4 +1,4 @@
-//! Backups, recoveries and upgrades in databases whose owner has limited all sessions.
+//! Backups, recoveries and upgrades in databases whose owner has limited all sessions, and shadowed what pgherd names.
 
 use std::time::Duration;
 
@@ -7,12 +7,16 @@ use serde_json::json;
 use crate::e2e::backup::backups;
 use crate::e2e::many_objects::value_in;
 use crate::e2e::upgrade::install;
-use crate::support::harness::{AgentKind, Cluster, Store, stderr};
+use crate::support::harness::{AgentKind, Cluster, PASSWORD, Store, stderr, stdout};
+use crate::support::shadows::MEANINGS;
 
 const LONG: Duration = Duration::from_secs(90);
 
-const LIMITS: [&str; 6] = [
-    "role = app",
+const LIMITS: [&str; 9] = [
+    "role = OWNER",
+    "exit_on_error = on",
+    "array_nulls = off",
+    "extra_float_digits = -15",
     "statement_timeout = 1",
     "lock_timeout = 1",
     "idle_in_transaction_session_timeout = 1",
@@ -31,8 +35,12 @@ async fn no_limit_of_a_database_applies_to_the_agents_work() {
     }
     cluster.start(0);
     cluster.until("the first backup", LONG, async || backups(&cluster, 0).await.len() == 1).await;
-    let limits = LIMITS.map(|limit| format!("ALTER DATABASE postgres SET {limit}")).join("; ");
-    cluster.sql(0, &format!("CREATE ROLE app; CREATE TABLE t AS SELECT 1; {limits}")).await.unwrap();
+    cluster
+        .sql(0, "CREATE EXTENSION amcheck; CREATE TABLE t (i int PRIMARY KEY); INSERT INTO t SELECT 1")
+        .await
+        .unwrap();
+    cluster.shadow(&cluster.dsn(0), &[LIMITS.as_slice(), &MEANINGS].concat());
+    cluster.environment = vec![("PGUSER".into(), "postgres".into()), ("PGPASSWORD".into(), PASSWORD.into())];
     cluster.start(1);
     let mut failures = Vec::new();
     for command in [
@@ -41,12 +49,21 @@ async fn no_limit_of_a_database_applies_to_the_agents_work() {
         "backup drill",
         "recover e2e --table t --to-name p",
         "wait e2e --member n1 --for streaming --timeout 60",
-        "upgrade e2e --to 15 --without-rehearsal --confirm e2e",
+        "restart e2e n0 --yes",
+        "restore e2e --to-name p --confirm e2e",
+        "wait e2e --member n1 --for streaming --timeout 60",
+        "switchover e2e --candidate n1 --yes",
+        "wait e2e --member n0 --for streaming --timeout 60",
+        "upgrade e2e --to 15 --rehearse",
+        "upgrade e2e --to 15 --confirm e2e",
     ] {
         let output = cluster.ctl(&Vec::from_iter(command.split(' ')));
         failures.extend((!output.status.success()).then(|| format!("{command}: {}", stderr(&output))));
     }
+    let findings = stdout(&cluster.ctl(&["doctor"]));
+    cluster.assert_no_shadow_ran();
     assert!(failures.is_empty(), "{failures:#?}\n{}", cluster.dump());
+    assert!(findings.contains("default_transaction_read_only"), "{findings}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -7,6 +7,7 @@ use serde_json::json;
 use crate::e2e::backup::backups;
 use crate::e2e::many_objects::value_in;
 use crate::support::harness::{AgentKind, Cluster, Store, stderr};
+use crate::support::shadows::MEANINGS;
 
 const LONG: Duration = Duration::from_secs(90);
 
@@ -56,6 +57,10 @@ async fn dropped_tables_come_back_while_the_cluster_runs() {
     let count = std::env::var("PGHERD_RECOVER_TABLES").map_or(20, |text| text.parse().unwrap());
     create_shop(&cluster, count).await;
     cluster.sql(0, TRIGGERS).await.unwrap();
+    cluster.shadow(
+        &cluster.dsn(0),
+        &[MEANINGS.as_slice(), &["role = OWNER", "local_preload_libraries = missing"]].concat(),
+    );
     cluster.run_ctl(&["restore-point", "before"]);
     cluster.sql(0, "DROP TABLE orders CASCADE; DROP TABLE events; INSERT INTO customers VALUES (101)").await.unwrap();
 
@@ -107,6 +112,7 @@ async fn dropped_tables_come_back_while_the_cluster_runs() {
 
     types_and_databases_come_back(&cluster, count).await;
     a_killed_agent_leaves_nothing(&mut cluster).await;
+    cluster.assert_no_shadow_ran();
 }
 
 /// Each kind of trigger adds its own amount to all sums.

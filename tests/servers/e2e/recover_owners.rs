@@ -117,7 +117,7 @@ async fn everybody_gets_back_what_they_had_and_no_more() {
     value(&cluster, INDISPENSABLE).await;
     cluster.run_ctl(&["restore-point", "indispensable"]);
 
-    the_named_access_rule_is_added(&cluster).await;
+    the_access_rules_need_not_know_the_temporary_role(&cluster).await;
     what_cannot_be_left_out_is_refused(&cluster).await;
     tables_return_to_their_place(&cluster).await;
 
@@ -185,18 +185,31 @@ async fn what_cannot_be_left_out_is_refused(cluster: &Cluster) {
     value(cluster, "DROP SCHEMA recovered CASCADE; DROP TABLE su_counted").await;
 }
 
-/// Leaves only the rule that `recover` names for its temporary role.
-async fn the_named_access_rule_is_added(cluster: &Cluster) {
-    let prepend = async |rule: &str| {
-        cluster.reconfigure(0, |config| config["postgresql"]["pg_hba"].as_array_mut().unwrap().insert(0, json!(rule)));
+/// Leaves rules that admit only the agent's own users.
+async fn the_access_rules_need_not_know_the_temporary_role(cluster: &Cluster) {
+    let file = || fs::read_to_string(cluster.path("data-n0/pg_hba.conf")).unwrap();
+    let configure = async |last: &str| {
+        let rules = ["local all postgres md5", "host all,replication postgres,replicator all md5", last];
+        cluster.reconfigure(0, |config| config["postgresql"]["pg_hba"] = json!(rules));
         cluster.run_ctl(&["reload", "e2e", "--yes"]);
-        let is_written = async || fs::read_to_string(cluster.path("data-n0/pg_hba.conf")).unwrap().contains(rule);
-        cluster.until(rule, LONG, is_written).await;
+        cluster.until(last, LONG, async || file().contains(last)).await;
+        file()
     };
-    prepend("host all pgherd_recover all reject").await;
-    prepend("local all pgherd_recover reject").await;
-    let refused = stderr(&cluster.ctl(&["recover", "e2e", "--to-name", "awkward", "--table", "customers"]));
-    prepend(refused.lines().find_map(|line| line.split_once("of pg_hba: ")).expect(&refused).1).await;
+    let selection = ["--to-name", "awkward", "--table", "keys"];
+    let before = configure("local all pgherd_recover reject").await;
+    let refused = stderr(&cluster.ctl(&[["recover", "e2e"].as_slice(), &selection].concat()));
+    assert_eq!(file(), before, "a rule that names the role stays in force");
+    let advised = refused.lines().find_map(|line| line.split_once("first rule of pg_hba: ")).expect(&refused).1;
+    for last in [advised, "local all all peer", "host all all all reject"] {
+        let before = configure(last).await;
+        let (said, _) = recover(cluster, &selection);
+        assert!(said.contains("recovered.keys: 1 row") && !said.contains("INDEX"), "{last}: {said}");
+        assert_eq!(file(), before);
+        value(cluster, "DROP SCHEMA recovered CASCADE").await;
+    }
+    let login = format!("{} user=pgherd_recover", cluster.dsn(0));
+    let refusal = tokio_postgres::connect(&login, tokio_postgres::NoTls).await.err();
+    assert!(format!("{refusal:?}").contains("pg_hba.conf rejects"), "{refusal:?}");
 }
 
 /// The printed statements put everything back, so that the new schema can be dropped.
@@ -212,6 +225,7 @@ async fn tables_return_to_their_place(cluster: &Cluster) {
             "{part}: {said}"
         );
     }
+    assert!(said.contains("amounts, customers, orders, salary can run the code of a database user"), "{said}");
     let read = async |table: &str| {
         try_in(cluster, 0, "shop", &format!("SET ROLE analyst; SELECT count(*) FROM {table}")).await
     };

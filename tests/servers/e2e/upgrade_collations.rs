@@ -52,7 +52,7 @@ async fn rows_that_no_longer_fit_are_named_with_their_repair() {
     assert_says(
         &run(&cluster, &[UPGRADE.as_slice(), &accepted].concat()),
         9,
-        &["UPDATE public.hashed", "REFRESH VERSION"],
+        &["UPDATE public.hashed", "REFRESH VERSION", "log in as the owner"],
     );
 
     let found =

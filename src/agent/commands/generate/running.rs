@@ -179,7 +179,13 @@ impl SourceServer {
         let query = "SELECT name, current_setting(name) FROM pg_settings WHERE name = ANY($1) OR (context <> 'internal' \
                      AND source IN ('configuration file', 'command line', 'environment variable') \
                      AND category <> 'Write-Ahead Log / Recovery Target' AND setting <> '(disabled)') ORDER BY name";
-        let rows = session.query(query, &[&wanted]).await?;
+        let mut rows = session.query(query, &[&wanted]).await?;
+        if is_superuser == "on" {
+            // The options of the login hide these.
+            let hidden = "SELECT lower(name), setting FROM pg_file_settings WHERE applied \
+                          AND lower(name) IN ('search_path', 'local_preload_libraries')";
+            rows.extend(session.query(hidden, &[]).await?);
+        }
         let settings = rows.iter().map(|row| Ok((row.try_get(0)?, row.try_get(1)?)));
         Ok(Self {
             version: version.parse().unwrap_or(0),

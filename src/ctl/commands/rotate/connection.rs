@@ -16,9 +16,7 @@ pub(super) struct QuietConnection(QueryConnection);
 
 impl QuietConnection {
     pub(super) async fn open(login: &DatabaseLogin) -> Result<Self, SqlError> {
-        let mut connection = Self(QueryConnection::open(login).await?);
-        // Users can put functions and operators into the schemas of the database's own search path.
-        connection.run("SET search_path = pg_catalog; SET ROLE NONE").await?;
+        let mut connection = Self(QueryConnection::open_guarded(login, "").await?);
         for setting in QUIET_SESSION {
             connection.run(setting).await?;
         }

@@ -51,10 +51,14 @@ const LEFTOVERS: &str = "SELECT format('DROP INDEX CONCURRENTLY %s', c.oid::regc
      JOIN pg_class c ON c.oid = i.indexrelid JOIN pg_index original ON original.indrelid = i.indrelid \
      WHERE original.indexrelid = $1 AND NOT i.indisvalid AND relname ~ '_cc(new|old)[0-9]*$'";
 
+/// The function of `amcheck` that can also read the table. The first version of the extension lacks it.
+const CHECKER: &str = "SELECT p.oid FROM pg_proc p JOIN pg_depend ON (classid, objid, deptype) = (p.tableoid, p.oid, 'e') \
+     JOIN pg_extension e ON e.oid = refobjid WHERE extname = 'amcheck' AND proname = 'bt_index_check' AND pronargs = 2";
+
 /// The statement that checks the order of each B-tree. One whose content depends on a collation or an expression is
-/// also compared with its table.
-const CHECKS: &str = "SELECT indexrelid, format('SELECT %s.bt_index_check(%L::regclass, %L)', \
-     (SELECT extnamespace::regnamespace FROM pg_extension WHERE extname = 'amcheck'), indexrelid, \
+/// also compared with its table. Users may create functions in the schema of `amcheck`, so the call has the exact types
+/// of the extension's function, whose OID is `$1`.
+const CHECKS: &str = "SELECT indexrelid, format('SELECT %s(%L::regclass, %L::bool)', $1::oid::regproc, indexrelid, \
      indexprs IS NOT NULL OR indpred IS NOT NULL OR NOT indcollation::oid[] <@ ARRAY[0, 950, 951]::oid[]) \
      FROM pg_index JOIN pg_class c ON c.oid = indexrelid JOIN pg_am a ON a.oid = relam \
      WHERE indexrelid >= 16384 AND amname = 'btree' AND relkind = 'i' AND indisvalid AND relpersistence <> 't'";
@@ -272,8 +276,9 @@ pub(super) async fn faulty_indexes(session: &PgSession) -> Result<Option<Vec<u32
     if session.batch_execute(create).await.is_err() {
         return Ok(None);
     }
-    let mut faulty = Vec::new();
-    for row in session.query(CHECKS, &[]).await.map_err(failed)? {
+    let Some(checker) = session.query_opt(CHECKER, &[]).await.map_err(failed)? else { return Ok(None) };
+    let (checker, mut faulty): (u32, _) = (checker.get(0), Vec::new());
+    for row in session.query(CHECKS, &[&checker]).await.map_err(failed)? {
         let code = session.batch_execute(row.get(1)).await.err().and_then(|error| error.code().cloned());
         if code.is_some_and(|code| [SqlState::INDEX_CORRUPTED, SqlState::DATA_CORRUPTED].contains(&code)) {
             faulty.push(row.get(0));

@@ -58,4 +58,6 @@ WITH tables AS (
 )
 SELECT name, fault, condition, rel::text, relowner::regrole::text,
     coalesce(repair, format('correct these: SELECT * FROM ONLY %s WHERE %s', rel, condition))
+    || CASE WHEN condition IS NULL OR (SELECT rolsuper FROM pg_roles WHERE oid = relowner) THEN ''
+       ELSE ' /* log in as the owner of the table, whose code this runs */' END
 FROM found JOIN tables USING (rel) ORDER BY 1, 2

@@ -4,6 +4,7 @@
 //! `pg_restore`, because the code may change its password, and the next run may be for another owner.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use postgres_protocol::escape::escape_literal;
 use postgres_protocol::password::scram_sha_256;
@@ -16,7 +17,7 @@ use crate::installation::Installation;
 use pgherd_config::Secret;
 use pgherd_config::postgresql::local_host;
 
-use super::{connect, failed, quoted, refused, texts};
+use super::{admission, connect, failed, quoted, refused, texts};
 
 pub(super) const LOADER: &str = "pgherd_recover";
 
@@ -27,7 +28,10 @@ const IS_FULL: &str = "SELECT FROM pg_database WHERE datname = current_database(
                        AND datconnlimit BETWEEN 0 AND pg_stat_get_db_numbackends(oid)";
 
 /// It logs in at once. If the agent is killed, the role stays until the next recovery.
-const END_OF_LOGINS: &str = "SELECT quote_literal(now() + interval '10 minutes')";
+const END_OF_LOGINS: &str = "SELECT quote_literal(to_json(now() + interval '10 minutes') #>> '{}')";
+
+/// The pauses before the attempts to log in with new access rules, in milliseconds.
+const RELOAD_PAUSES_MS: [u64; 4] = [50, 250, 1000, 3000];
 
 /// The other databases in which it has something, after its agent was killed.
 const DATABASES: &str = "SELECT DISTINCT datname::text FROM pg_shdepend JOIN pg_database d ON d.oid = dbid \
@@ -58,6 +62,34 @@ pub(super) async fn create(
             tracing::info!("{LOADER} does not get {grant}: {}", failed(error));
         }
     }
+    let refusal = |why: String, next: String| {
+        refused(format!("the code of database users is run by the role {LOADER}, which cannot log in ({why}); {next}"))
+    };
+    let mut why = match log_in(installation, dbname, &password).await {
+        Ok(params) => return Ok(params),
+        Err(why) => why,
+    };
+    if session.query_opt(IS_FULL, &[]).await.map_err(failed)?.is_some() {
+        let next = format!("add --into-database {dbname}_recovered, or raise the database's CONNECTION LIMIT");
+        return Err(refusal(why, next));
+    }
+    let next = format!("make this the first rule of pg_hba: local all {LOADER} scram-sha-256");
+    if let Err(error) = admission::grant(session, LOADER).await {
+        return Err(refusal(format!("{why}; the agent cannot let it in: {error}"), next));
+    }
+    tracing::info!("pg_hba.conf lets {LOADER} log in from this host until the tables are loaded");
+    for pause in RELOAD_PAUSES_MS {
+        tokio::time::sleep(Duration::from_millis(pause)).await;
+        match log_in(installation, dbname, &password).await {
+            Ok(params) => return Ok(params),
+            Err(last) => why = last,
+        }
+    }
+    Err(refusal(why, next))
+}
+
+/// Returns the parameters with which the role can log in, by TCP or else through the Unix socket.
+async fn log_in(installation: &Installation, dbname: &str, password: &str) -> Result<ConnParams, String> {
     let host = Some(local_host(&installation.config().listen_addresses).to_owned());
     let mut why = String::new();
     for mut params in
@@ -65,17 +97,13 @@ pub(super) async fn create(
     {
         params.dbname = Some(dbname.to_owned());
         params.credentials.username = Some(LOADER.to_owned());
-        params.credentials.password = Some(Secret::new(password.clone()));
+        params.credentials.password = Some(Secret::new(password));
         match installation.connect(&params).await {
             Ok(_) => return Ok(params),
             Err(error) => why = error.to_string(),
         }
     }
-    let next = match session.query_opt(IS_FULL, &[]).await.map_err(failed)? {
-        Some(_) => format!("add --into-database {dbname}_recovered, or raise the database's CONNECTION LIMIT"),
-        None => format!("make this the first rule of pg_hba: local all {LOADER} scram-sha-256"),
-    };
-    Err(refused(format!("the code of database users is run by the role {LOADER}, which cannot log in ({why}); {next}")))
+    Err(why)
 }
 
 /// Removes the role if it exists. What it has created goes to `heir`; without one, it is dropped.

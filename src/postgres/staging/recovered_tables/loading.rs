@@ -15,7 +15,7 @@ use crate::{PgError, blocking};
 
 use super::contents::{self, Delegation, Run, TocEntry};
 use super::user_code::Distrust;
-use super::{Transfer, connect, failed, loader, refused, texts, user_code};
+use super::{Transfer, admission, connect, failed, loader, refused, texts, user_code};
 
 /// The tables that hold rows, in the schema `$1` or in all.
 const TABLES: &str = "SELECT format('%I.%I', nspname, relname) FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
@@ -122,20 +122,11 @@ async fn attempt(
     let mut loading = Loading { transfer, into, target, delegated, held, left_out: Vec::new() };
     user_code::while_enabled(transfer.copy, loading.dump(schema)).await?;
     loader::remove(transfer.installation, &loading.target, None).await?;
-    let (permissions, definitions) = loading.list("pre-data").await?.into_iter().partition(TocEntry::is_permission);
-    loading.restore(definitions, true).await?;
-    loading.permit(permissions, schema).await?;
-    loading.restore(loading.list("data").await?, false).await?;
-    // Before there are indexes, whose expressions the planner would evaluate.
-    for (table, expected) in rows {
-        let arrived = count(&loading.target, table).await?;
-        if arrived != *expected {
-            return Err(refused(format!("{arrived} rows have arrived in {table}, and the backup has {expected}")));
-        }
-        loading.left_out.extend(changed_columns(transfer.copy, &loading.target, table).await?);
+    let restored = loading.restore_all(schema, rows).await;
+    if let Err(error) = admission::revoke(&loading.target).await {
+        tracing::warn!("pg_hba.conf may have rules for {} until the next recovery: {error}", loader::LOADER);
     }
-    loading.restore(loading.list("post-data").await?, true).await?;
-    Ok(loading.left_out)
+    restored.map(|()| loading.left_out)
 }
 
 /// One attempt.
@@ -179,6 +170,23 @@ impl Loading<'_> {
         let program = program.arg("--no-unlogged-table-data");
         let program = program.args(schema.map(|name| format!("--schema={}", super::quoted(name))));
         program.args(["--file", &self.file("tables")]).run_ok(cancel).await.map(drop)
+    }
+
+    /// `rows`: how many each table must get.
+    async fn restore_all(&mut self, schema: Option<&str>, rows: &BTreeMap<String, i64>) -> Result<(), PgError> {
+        let (permissions, definitions) = self.list("pre-data").await?.into_iter().partition(TocEntry::is_permission);
+        self.restore(definitions, true).await?;
+        self.permit(permissions, schema).await?;
+        self.restore(self.list("data").await?, false).await?;
+        // Before there are indexes, whose expressions the planner would evaluate.
+        for (table, expected) in rows {
+            let arrived = count(&self.target, table).await?;
+            if arrived != *expected {
+                return Err(refused(format!("{arrived} rows have arrived in {table}, and the backup has {expected}")));
+            }
+            self.left_out.extend(changed_columns(self.transfer.copy, &self.target, table).await?);
+        }
+        self.restore(self.list("post-data").await?, true).await
     }
 
     async fn list(&self, section: &str) -> Result<Vec<TocEntry>, PgError> {

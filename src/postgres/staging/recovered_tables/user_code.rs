@@ -5,12 +5,22 @@ use tokio_postgres::Row;
 
 use crate::PgError;
 use crate::client::connection::PgSession;
+use pgherd_cluster::lost_tables::RecoveredTable;
 
 use super::{failed, refused, run_each, texts};
 
 const DELEGATED: &str = concat!(include_str!("user_code.sql"), include_str!("delegated.sql"));
 const ADOPTED: &str = concat!(include_str!("user_code.sql"), include_str!("adopted.sql"));
 const EVALUATED: &str = concat!(include_str!("user_code.sql"), include_str!("evaluated.sql"));
+
+/// The tables with such code, in the schema `$3` and among those named `$4` with their partitions. A check can
+/// also run any query through PostgreSQL's own functions.
+const WITH_CODE: &str = concat!(
+    include_str!("user_code.sql"),
+    "SELECT DISTINCT quote_ident(relname) FROM pg_class c JOIN trees ON root = c.oid \
+     WHERE (('pg_class'::regclass::oid, member) IN (TABLE code) OR relchecks > 0 AND relowner NOT IN (TABLE trusted)) \
+     AND (relnamespace = to_regnamespace($3) OR c.oid IN (SELECT to_regclass(unnest($4::text[]))::oid)) ORDER BY 1"
+);
 
 const SUPERUSERS: &str = "SELECT rolname::text FROM pg_roles WHERE rolsuper";
 
@@ -79,6 +89,24 @@ pub(super) async fn while_enabled(
 /// Removes the expressions that run when a row is loaded. Generated columns keep their values. Returns what they were.
 pub(super) async fn remove_from_tables(copy: &PgSession, schema: Option<&str>) -> Result<Vec<String>, PgError> {
     run_each(copy, &copy.query(EXPRESSIONS, &[&schema]).await.map_err(failed)?).await
+}
+
+/// Warns the operator, who runs the printed statements as a superuser, of the code in the copies and their originals.
+pub(super) async fn warning(
+    live: &PgSession,
+    schema: &str,
+    tables: &[RecoveredTable],
+) -> Result<Option<String>, PgError> {
+    let Distrust { superusers, of_users } = Distrust::read(live).await?;
+    let originals = Vec::from_iter(tables.iter().map(|table| &table.original));
+    let names = texts(&live.query(WITH_CODE, &[&superusers, &of_users, &schema, &originals]).await.map_err(failed)?);
+    Ok((!names.is_empty()).then(|| {
+        format!(
+            "a statement that reads or adds rows of {} can run the code of a database user with your rights. Unless \
+             you trust that code, let the table's owner run it",
+            names.join(", ")
+        )
+    }))
 }
 
 /// Whose code a superuser must not run in the database that is filled: the parameters of `user_code.sql`.

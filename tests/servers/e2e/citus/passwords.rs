@@ -3,9 +3,10 @@
 use serde_json::json;
 
 use super::clients::Clients;
-use super::fixture::{DATABASE, Groups};
+use super::fixture::{DATABASE, Groups, real_citus};
 use crate::support::harness::AgentKind::Pgherd;
 use crate::support::harness::PASSWORD;
+use crate::support::shadows::MEANINGS;
 
 /// It needs every kind of quoting.
 const NEW: &str = r"it's \1 unheard-of";
@@ -50,30 +51,24 @@ async fn assert_groups_log_in(groups: &mut Groups, password: &str) {
     }
 }
 
-/// Functions that fit the arguments of pgherd's statements better than PostgreSQL's own.
-const TRAPS: [&str; 4] = [
-    "concat_ws(text, int, int, text, int, noderole)",
-    "concat_ws(text, text, text)",
-    "format(text, text, int, name)",
-    "format(text, int, text)",
-];
-
 #[tokio::test(flavor = "multi_thread")]
 async fn no_function_of_a_user_runs_as_the_superuser() {
     let mut groups = configured();
     groups.start(0..2).await;
-    for (i, trap) in (0..2).flat_map(|i| TRAPS.map(|trap| (i, trap))) {
-        let create = format!(
-            "SET citus.enable_ddl_propagation = off; CREATE FUNCTION public.{trap} RETURNS text LANGUAGE plpgsql \
-             AS $$ BEGIN RAISE 'trapped %', current_user; END $$"
-        );
-        groups.sql(i, DATABASE, &create).await.unwrap();
+    for i in 0..2 {
+        if real_citus().is_some() {
+            // The guide advises this, for the statements of Citus itself.
+            let advice = format!("ALTER ROLE postgres IN DATABASE {DATABASE} SET search_path = pg_catalog");
+            groups.sql(i, "postgres", &advice).await.unwrap();
+        }
+        groups.cluster.shadow(&groups.dsn(i, DATABASE), &MEANINGS);
     }
+    groups.expect("group list", 0, "").await;
     groups.cluster.write("superuser", NEW);
     rotate(&mut groups, PASSWORD, "superuser --force --new-password-file new", 0, "All members can log in").await;
     // The pause asks the worker.
     groups.expect("restart e2e n1 --group 1 --yes", 0, "").await;
-    assert_eq!([0, 1].map(|i| groups.cluster.count_in_log(i, "trapped postgres")), [0, 0], "{}", groups.cluster.dump());
+    groups.cluster.assert_no_shadow_ran();
     groups.wait_whole().await;
 }
 

@@ -5,6 +5,7 @@ use crate::e2e::many_objects::{differences, dump_of};
 use crate::e2e::versions::programs;
 use crate::support::harness::{PASSWORD, stdout};
 use crate::support::pages::sections;
+use crate::support::shadows::{MEANINGS, UNAFFECTED};
 
 /// As cloud services do.
 async fn require_tls(it: &Move) {
@@ -68,11 +69,16 @@ async fn move_many_objects(major: u32) {
     let objects =
         include_str!("../../../fixtures/many_objects.sql").replace("PROVIDER = icu, LOCALE = 'de'", "LOCALE = 'C'");
     let objects = format!("CREATE ROLE hr; CREATE ROLE analyst; CREATE ROLE temp; {objects}; {WATCHFUL}");
-    let Some(it) = Move::start(major, 1, "SUPERUSER", &objects).await else { return };
+    let Some(mut it) = Move::start(major, 1, "SUPERUSER", &objects).await else { return };
+    it.cluster.shadow(&it.old.0, &[MEANINGS.as_slice(), &["role = OWNER", "client_encoding = latin1"]].concat());
+    let plain = [it.old.clone(), it.new.clone()];
+    [it.old, it.new] = plain.each_ref().map(|side| side.with(UNAFFECTED));
     it.old.sql(
-        "ALTER DATABASE shop SET search_path = public, pg_catalog, \"A, b\"; ALTER DATABASE shop CONNECTION LIMIT 9",
+        "ALTER DATABASE shop SET search_path = shadows, public, pg_catalog, \"A, b\"; \
+         ALTER DATABASE shop CONNECTION LIMIT 9",
     );
-    let refused = it.link("create shop SOURCE --yes", 1, &["no large objects", "audit.amounts can run the code"]);
+    let refused =
+        it.link("create shop SOURCE --yes", 1, &["would garble", "no large objects", "audit.amounts can run the code"]);
     advised(&refused).iter().for_each(|statement| drop(it.old.sql(statement)));
     let named =
         ["large objects (1)", "unlogged table public.cache", "table audit.amounts", "ALTER ROLE admin SUPERUSER"];
@@ -96,7 +102,8 @@ async fn move_many_objects(major: u32) {
     let dump = |side: &Database| dump_of(&programs(18).unwrap(), &side.0);
     assert_eq!(differences(&dump(&it.old), &dump(&it.new)), [""; 0]);
     let rest = "SELECT nextval('numbers'), nextval('cache_i_seq'), sum, current_setting('search_path') FROM sums";
-    assert_eq!(it.new.with("user=app").sql(rest), it.old.sql(rest));
+    it.cluster.assert_no_shadow_ran();
+    assert_eq!(plain[1].with("user=app").sql(rest), plain[0].sql(rest));
     [&it.old, &it.new].into_iter().for_each(Database::assert_no_link);
 }
 
