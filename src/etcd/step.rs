@@ -356,4 +356,9 @@ mod tests {
         (0..14).for_each(|_| assert_eq!(model.tick(), None));
         assert_eq!(model.tick(), Some(Step::Remove(2)));
     }
+
+    #[test]
+    fn the_keys_of_hosts_of_releases_open_whole() {
+        pgherd_testing::released::assert_opens_as::<crate::client::HostKey>("/pgherd/hosts");
+    }
 }

@@ -94,3 +94,6 @@ async fn carry_out(order: &Order, host: &dyn OperationHost, record: &RunRecord) 
         | Order::RepairLink { .. } => RunOutcome::new(RunResult::Failed, "only pgherdctl carries this out"),
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -4,6 +4,7 @@
 
 pub mod fuzz;
 pub mod growth;
+pub mod released;
 pub mod rng;
 
 /// The root of the repository.

@@ -202,4 +202,9 @@ mod tests {
         known.update(&without_a().leader("b").build(), None);
         assert!(known.get(&a).is_none() && known.get(&b).is_some(), "another member leads");
     }
+
+    #[test]
+    fn what_releases_have_stored_opens_whole() {
+        pgherd_testing::released::assert_opens_as::<MemberUrls>(FILE);
+    }
 }

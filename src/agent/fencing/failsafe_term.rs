@@ -145,4 +145,9 @@ mod tests {
         FailsafeTerm::remove(dir.path()).unwrap();
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
     }
+
+    #[test]
+    fn what_releases_have_stored_opens_whole() {
+        pgherd_testing::released::assert_opens_as::<StoredTerm>(FILE);
+    }
 }

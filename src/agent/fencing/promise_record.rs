@@ -212,4 +212,9 @@ mod tests {
         record.add(dir.path(), "a".into(), since_boot()).unwrap();
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
     }
+
+    #[test]
+    fn what_releases_have_stored_opens_whole() {
+        pgherd_testing::released::assert_opens_as::<StoredPromises>(FILE);
+    }
 }

@@ -184,3 +184,13 @@ fn users(
     }
     Ok(found)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_releases_have_stored_opens_whole() {
+        pgherd_testing::released::assert_opens_as::<Staged>(STAGED);
+    }
+}

@@ -91,4 +91,14 @@ mod tests {
         let advice = format!("delete {} and start", dir.join("pgherd.left").display());
         assert!(text.contains(&advice), "{text}");
     }
+
+    #[test]
+    fn what_releases_have_stored_opens_whole() {
+        let dir = tempfile::tempdir().unwrap();
+        for text in pgherd_testing::released::texts(FILE) {
+            fs::write(dir.path().join(FILE), &text).unwrap();
+            let name = text.split(' ').nth(1).unwrap();
+            assert!(is_noted(dir.path(), Membership { name, scope: "demo" }), "{text}");
+        }
+    }
 }

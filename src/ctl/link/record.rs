@@ -214,3 +214,15 @@ impl Reopening {
         turns::reopen(&pair, self.closing).await.is_ok()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_releases_have_stored_opens_whole() {
+        pgherd_testing::released::assert_opens_as::<LinkTurn>("pgherd_link.turn");
+        pgherd_testing::released::assert_opens_as::<LinkSettings>("pgherd_link.settings");
+        pgherd_testing::released::assert_opens_as::<LinkSecrets>("pgherd_link.secrets");
+    }
+}

@@ -106,4 +106,16 @@ mod tests {
         let error = write_marker(&gone, Postmaster { pid: 42, start_ticks: 7 }, ArchiveNeed::None).unwrap_err();
         assert!(error.to_string().contains("gone"), "{error}");
     }
+
+    #[test]
+    fn what_releases_have_stored_opens_whole() {
+        let dir = tempfile::tempdir().unwrap();
+        for text in pgherd_testing::released::texts(MARKER) {
+            std::fs::write(marker_path(dir.path()), &text).unwrap();
+            let words = Vec::from_iter(text.lines().next().unwrap().split(' '));
+            let postmaster = Postmaster { pid: words[0].parse().unwrap(), start_ticks: words[1].parse().unwrap() };
+            let need = noted_need(dir.path(), postmaster).unwrap();
+            assert!(words.get(2).is_none_or(|word| *word == need.as_str()), "{text}");
+        }
+    }
 }

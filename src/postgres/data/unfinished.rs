@@ -315,4 +315,16 @@ mod tests {
             }
         }
     }
+
+    #[test]
+    fn what_releases_have_stored_opens_whole() {
+        let dir = tempfile::tempdir().unwrap();
+        let data = dir.path().join("data");
+        for text in pgherd_testing::released::texts(SUFFIX) {
+            replace(&path(&data), text.as_bytes(), 0o600).unwrap();
+            assert_eq!(read_marker(&data).map(word), text.lines().next());
+            assert!(noted(&data, BOOT).is_some(), "{text}");
+            assert_eq!(rewind_source(&data).is_some(), text.contains("\nsource: "), "{text}");
+        }
+    }
 }

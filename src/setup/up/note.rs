@@ -70,3 +70,13 @@ impl NoteFile {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_releases_have_stored_opens_whole() {
+        pgherd_testing::released::assert_opens_as::<HostNote>("host.json");
+    }
+}

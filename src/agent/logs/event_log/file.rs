@@ -188,4 +188,14 @@ mod tests {
         file.write(line("one"));
         assert_eq!(fs::read_to_string(&target).unwrap(), "");
     }
+
+    #[test]
+    fn what_releases_have_stored_opens_whole() {
+        let dir = tempfile::tempdir().unwrap();
+        for text in pgherd_testing::released::texts(".events") {
+            files::replace(&dir.path().join("data.events"), text.as_bytes(), 0o600).unwrap();
+            let file = EventFile::new(&dir.path().join("data"), "e2e", &"n0".into());
+            assert_eq!(file.read(), Vec::from_iter(text.lines().skip(1)));
+        }
+    }
 }

@@ -95,4 +95,9 @@ mod tests {
         assert_eq!((&backups[0].drill, &backups[1].drill), (&None, &Some(drill)));
         assert_eq!(backups[1].points, [point]);
     }
+
+    #[test]
+    fn what_releases_have_stored_opens_whole() {
+        pgherd_testing::released::assert_opens_as::<BTreeMap<String, BackupNotes>>("notes.json");
+    }
 }

@@ -106,3 +106,18 @@ fn copy(segments: &[PathBuf], to: &Path, cancel: &CancellationToken) -> io::Resu
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_releases_have_stored_opens_whole() {
+        let dir = tempfile::tempdir().unwrap();
+        for text in pgherd_testing::released::texts(NOTE) {
+            replace(&dir.path().join(NOTE), text.as_bytes(), 0o600).unwrap();
+            assert!(is_of(dir.path(), text.lines().next().unwrap()), "{text}");
+            assert_eq!(is_only_copy(dir.path()), text.contains("only copy"), "{text}");
+        }
+    }
+}

@@ -234,4 +234,9 @@ mod tests {
             assert!(plain(text).unwrap_err().to_string().contains("use only letters"), "{text}");
         }
     }
+
+    #[test]
+    fn the_plans_of_releases_open_whole() {
+        pgherd_testing::released::assert_opens_as::<super::super::UpgradePlan>(super::super::PLAN_FILE);
+    }
 }
