@@ -23,8 +23,8 @@ SLICE ?= $(shell echo $$(($$(git rev-list --count HEAD) % $(SLICES) + 1)))
 SETUPS := $(addprefix setup-,demo book package quick test container statefulset drivers)
 
 .PHONY: help demo quick test test-slice test-only test-newest test-release test-seeds test-install run-tests fmt lint \
-  doc generated build book install package build-for-glibc image $(SETUPS) setup-citus bench bench-citus bench-pooler \
-  bench-applications bench-at-rest bench-ctl bench-backup recording campaign fuzz clean
+  doc generated build book install package build-for-glibc image $(SETUPS) setup-citus setup-released record-release \
+  bench bench-citus bench-pooler bench-applications bench-at-rest bench-ctl bench-backup recording campaign fuzz clean
 
 help:
 	@echo 'make demo          a cluster with three members on this machine'
@@ -75,7 +75,7 @@ test-only: setup-test
 test-newest: setup-test
 	.ci/newest $(MAKE) run-tests
 
-test-release: setup-citus setup-statefulset setup-drivers test-seeds $(if $(PROGRAMS),,build)
+test-release: setup-citus setup-statefulset setup-drivers setup-released test-seeds $(if $(PROGRAMS),,build)
 	.ci/debian-postgresql 19
 	$(ALONE) 'all()'
 
@@ -93,9 +93,10 @@ fmt:
 
 lint: setup-test
 	$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
-	shellcheck .ci/debian-postgresql .ci/debian-program .ci/in-memory .ci/newest .ci/run
-	target/venv/bin/ruff check --quiet --no-cache --line-length 120 tests/fixtures/applications
-	/usr/bin/mypy --strict --ignore-missing-imports --cache-dir target/mypy tests/fixtures/applications/pool.py
+	shellcheck .ci/debian-postgresql .ci/debian-program .ci/in-memory .ci/newest .ci/released .ci/run
+	target/venv/bin/ruff check --quiet --no-cache --line-length 120 tests/fixtures/applications tests/released
+	/usr/bin/mypy --strict --ignore-missing-imports --cache-dir target/mypy tests/fixtures/applications/pool.py \
+	  tests/released/library.py
 	target/venv/bin/cfn-lint deploy/aws/fleet.yml
 	target/venv/bin/cargo-deny --locked --workspace --log-level error --config .ci/deny.toml check bans licenses sources
 
@@ -104,6 +105,14 @@ doc: book
 
 generated: setup-quick
 	UPDATE=1 $(NEXTEST) --workspace --lib --test programs -E 'test(/^generated::|the_schemas_match_the_types/)'
+
+# What this version offers, for tests/released. Only a nightly rustdoc writes JSON without RUSTC_BOOTSTRAP.
+record-release: setup-demo
+	$(if $(RELEASE),,$(error Name the release, for example: make record-release RELEASE=v0.1.0))
+	RECORD=$(RELEASE) $(CARGO) test --locked --workspace --test released offers::
+	RUSTC_BOOTSTRAP=1 RUSTDOCFLAGS='-Z unstable-options --output-format json --document-hidden-items' \
+	  $(CARGO) doc --locked --workspace --lib --no-deps --target-dir target/library
+	python3 tests/released/library.py target/library/doc >tests/fixtures/released/$(RELEASE)/library.txt
 
 build: setup-demo
 	$(CARGO) build --locked --release --bins
@@ -129,6 +138,9 @@ image: $(if $(PROGRAMS),,build)
 
 $(SETUPS): setup-%:
 	@.ci/setup $*
+
+setup-released: setup-demo
+	.ci/released 0798637 de0126d2
 
 setup-citus:
 	@[ -x "$$PGHERD_TEST_CITUS/pg_config" ] && [ -e "$$("$$PGHERD_TEST_CITUS/pg_config" --pkglibdir)/citus.so" ] || { \
