@@ -279,7 +279,7 @@ impl Explainer<'_> {
 
     fn failover_text(&self, leader: &str) -> String {
         match (self.next.is_empty(), self.survey.etcd_obstacle()) {
-            (false, Some(why)) if *self.question == Question::Leader && !self.survey.dcs_refuses_writes() => format!(
+            (false, Some(why)) if *self.question == Question::Leader => format!(
                 "{} would lead if only the server of {leader} failed; no member could take over if the host of \
                  {leader} were lost now: {why}",
                 any_of(&self.next)

@@ -30,7 +30,15 @@ pub fn forecast(survey: &Survey) -> Forecast {
     let costs = leader.into_iter().flat_map(|leader| faults.iter().map(move |fault| (cost(fault, leader), leader)));
     let etcd_obstacle = survey.etcd_obstacle();
     let costs = costs.map(|(cost, leader)| match (cost.fault, &etcd_obstacle) {
-        (FaultWord::Host, Some(_)) => without_majority(cost, &survey.cluster),
+        (FaultWord::Host | FaultWord::Server | FaultWord::Agent, _)
+            if survey.is_refused_by_dcs(leader) && successors.is_empty() =>
+        {
+            without_leader(cost, "writes may stop until the DCS takes writes again".to_owned())
+        }
+        (FaultWord::Host, Some(_)) => without_leader(
+            cost,
+            format!("writes stop until it returns, or until you run `pgherdctl dcs recover {}`", survey.cluster),
+        ),
         (FaultWord::Host, None) | (FaultWord::Server | FaultWord::Agent, _) => {
             with_waiting_commits(cost, leader, &members.parts)
         }
@@ -85,14 +93,14 @@ fn with_unconfirmed_commits(cost: FaultCost, survey: &Survey) -> FaultCost {
     FaultCost { lost_bytes: None, remark: Some(Vec::from_iter(remarks).join("; ")), ..cost }
 }
 
-/// The loss of a host without which the cluster's own etcd has no majority.
-fn without_majority(cost: FaultCost, cluster: &str) -> FaultCost {
+/// A fault after which no member can write the leader key.
+fn without_leader(cost: FaultCost, remark: String) -> FaultCost {
     FaultCost {
         leader: Vec::new(),
         pause_seconds: None,
         pause_least_seconds: None,
         pause_most_seconds: None,
-        remark: Some(format!("writes stop until it returns, or until you run `pgherdctl dcs recover {cluster}`")),
+        remark: Some(remark),
         ..cost
     }
 }
@@ -122,6 +130,9 @@ pub(crate) fn succession(
 fn obstacle(survey: &Survey, member: &str) -> Option<String> {
     if has_promised(survey, member) {
         return Some("has promised a primary without the DCS to let it lead (failsafe mode)".to_owned());
+    }
+    if survey.is_refused_by_dcs(member) {
+        return Some("the DCS refuses its writes".to_owned());
     }
     let status = survey.status(member)?;
     // The rules know what the others do about a server that is about to return.

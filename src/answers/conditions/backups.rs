@@ -47,9 +47,10 @@ pub(super) fn find(facts: &Facts<'_>, found: &mut Found) {
             && row.role.is_leader()
             && problem != CANCELLED
         {
-            let again = facts.at(&row.name).ctl("backup create", &[]).lead("when that cause is gone");
+            let repair = of_archive_error(&row.name, problem).map_or("remove that cause".to_owned(), |it| it.inline());
+            let again = facts.at(&row.name).ctl("backup create", &[]).lead(format!("{repair}; then"));
             let condition = found.raise(BACKUP_ATTEMPT_FAILS, format!("backups fail on {}", row.name)).on(&row.name);
-            condition.because(Some(problem)).steps(of_archive_error(&row.name, problem)).next(again);
+            condition.because(Some(problem)).next(again);
         }
     }
     let archives = view.rows().filter(|row| row.is_shown).filter_map(|row| row.report.archiving);

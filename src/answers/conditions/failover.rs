@@ -95,8 +95,6 @@ fn takeover(facts: &Facts<'_>, survey: &Survey, found: &mut Found) {
             Some(why) => format!("no member could take over ({})", why.join("; ")),
         };
         found.raise(NO_SUCCESSOR, text).next(explain);
-    } else if survey.dcs_refuses_writes() {
-        found.raise(NO_SUCCESSOR, "no member could take over while the DCS refuses writes").next(explain);
     } else if let Some(why) = &forecast.etcd_obstacle {
         let text = format!("{next} would take over, but not after the loss of the leader's host: {why}");
         found.raise(LEADER_HOST_NEEDED, text).next(explain);

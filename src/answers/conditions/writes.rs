@@ -93,7 +93,7 @@ fn raise<'a>(
         WriteObstacle::PileUp { database } => {
             let text = format!("writes pile up in database {database}: several statements have run for over 30 s");
             let show = target.sql_on(name, &[LONG_STATEMENTS]);
-            found.raise(WRITES_PILE_UP, text).next(show.remark("shows them; a lost index or old statistics may be why"))
+            found.raise(WRITES_PILE_UP, text).next(show.remark("shows them; pg_cancel_backend(PID) ends one"))
         }
         WriteObstacle::Wraparound { database } => {
             let text = format!("{name} refuses writes, to prevent a wraparound of transaction IDs in {database}");

@@ -34,17 +34,13 @@ impl Survey {
 
     /// Why nobody can take over after the loss of the leader's host, whichever members are fit.
     pub fn etcd_obstacle(&self) -> Option<String> {
-        let refusal = self.dcs_refuses_writes().then(|| "the DCS refuses writes".to_owned());
-        refusal.or_else(|| self.etcd.as_ref()?.need_of(self.view.leader_name()?))
+        self.etcd.as_ref()?.need_of(self.view.leader_name()?)
     }
 
-    /// Whether no member could write the leader key, because the DCS is full or refuses the writes of all that answer.
-    pub(crate) fn dcs_refuses_writes(&self) -> bool {
-        let is_refused = |status: &NodeStatus| {
-            MemberReport::of(&status.data).last_errors.iter().any(|error| error.step == FailingStep::DcsWrite)
-        };
-        let mut statuses = self.statuses.values().flatten().peekable();
-        self.etcd.as_ref().is_some_and(|etcd| etcd.is_full) || (statuses.peek().is_some() && statuses.all(is_refused))
+    /// Whether this member could not write the leader key, because the DCS is full or refuses it.
+    pub(crate) fn is_refused_by_dcs(&self, member: &str) -> bool {
+        let mut errors = self.status(member).into_iter().flat_map(|status| MemberReport::of(&status.data).last_errors);
+        self.etcd.as_ref().is_some_and(|etcd| etcd.is_full) || errors.any(|error| error.step == FailingStep::DcsWrite)
     }
 
     /// Combines the cluster and the statuses.

@@ -29,6 +29,7 @@ async fn a_dcs_that_is_full_cut_off_empty_or_down_is_named() {
     wait_named_by(&cluster, ASKING, dcs::DCS_REFUSES_WRITES, "space exceeded");
     let is_told = async || stdout(&cluster.ctl(&["explain"])).contains("no member could take over");
     cluster.until("a forecast without a successor", LONG, is_told).await;
+    assert_eq!(stdout(&cluster.ctl(&["forecast"])).matches("writes may stop").count(), 3);
     cluster.etcdctl(&["alarm", "disarm"]);
     wait_quiet(&cluster);
 
