@@ -12,7 +12,7 @@ use crate::gather::other_site::{FarCluster, state_of};
 use crate::gather::server_health;
 use crate::{CtlError, Exit};
 use pgherd_answers::view::ClusterTiming;
-use pgherd_cluster::sites::{OtherSite, SiteRecord};
+use pgherd_cluster::sites::{OtherSite, SITES, SiteRecord};
 use pgherd_cluster::{ClusterView, Member, MemberName, Version};
 use pgherd_config::{Dynamic, second_site};
 use pgherd_dcs::Dcs as _;
@@ -109,10 +109,15 @@ pub(crate) async fn adopt(
         return session.result(&format!("Site {here} writes, and site {new} follows it.")).map(|()| Exit::Done);
     };
     // A writer that cannot ask the other site would stay closed after its next power failure.
-    let before = config_of(view)?.0;
+    // A member lets a client remove a record only by a write that changes nothing else.
+    let (before, mut far_before) = (config_of(view)?.0, settings.document.clone());
+    far_before.shift_remove(SITES);
+    change(session, None, &session.load().await?, |document| own.removed_from(document)).await?;
     change(session, None, &session.load().await?, |_| before.clone()).await?;
-    let far = FarCluster::at(session.context(), new, vec![api_url.clone()]).await?;
-    change(session, Some(&far), &far.view, |_| settings.document.clone()).await?;
+    for earlier in [None, Some(far_before)] {
+        let far = FarCluster::at(session.context(), new, vec![api_url.clone()]).await?;
+        change(session, Some(&far), &far.view, |it| earlier.unwrap_or_else(|| theirs.removed_from(it))).await?;
+    }
     let next = "all members need the same login of the REST API, and must reach and trust those of the other cluster";
     Err(refused(error.to_string()).next(next))
 }
@@ -176,7 +181,8 @@ async fn await_removal(
                 return Ok(Look::Done(()));
             }
             (Ok(None), Some(_)) => {
-                let drop = format!("pgherdctl query {cluster} -c \"SELECT pg_drop_replication_slot('{slot}')\"");
+                let drop =
+                    format!("pgherdctl query {cluster} -c \"SELECT pg_catalog.pg_drop_replication_slot('{slot}')\"");
                 let error = CtlError::new(format!("site {name} is removed, but slot {slot} still keeps WAL for it"));
                 error.with_exit(Exit::Partly).next(format!("when no server uses it any more: {drop}"))
             }
