@@ -13,10 +13,12 @@ mod fleet;
 mod lab;
 mod life;
 mod logins;
+mod lost_output;
 mod rotation;
 mod services;
 mod systemd;
 mod two_sites;
+mod updates;
 
 use std::fs;
 use std::process::Output;
