@@ -330,12 +330,9 @@ impl Installation {
         Ok(version)
     }
 
-    /// The names of all parameters that the server's program knows, in lower case.
+    #[doc(hidden)]
     pub async fn described_parameters(&self) -> Result<BTreeSet<String>, PgError> {
-        let program = self.tool("postgres").arg("--describe-config").limit(READ_LIMIT);
-        let output = program.run_ok(&CancellationToken::new()).await?;
-        let names = output.stdout.lines().filter_map(|line| line.split('\t').next());
-        Ok(names.map(str::to_lowercase).collect())
+        self.program_parameters(None).described().await.cloned()
     }
 
     /// The major version of the programs (90600 for 9.6, 150000 for 15).

@@ -50,7 +50,7 @@ const IMPURE: &[&str] = &[
 /// External crates, with the paths that may use them.
 const CRATE_USERS: &[(&str, &[&str])] = &[
     ("etcd_client", &["dcs/etcd3", "etcd/client", "store"]),
-    ("reqwest", &["api/client", "dcs/http", "dcs/consul", "dcs/etcd2", "dcs/zookeeper/exhibitor", "io/tls"]),
+    ("reqwest", &["api/client", "dcs/http", "dcs/consul", "dcs/etcd2", "dcs/zookeeper/exhibitor", "io/repository"]),
     ("object_store::", &["io/repository"]),
     ("zookeeper_client", &["dcs/zookeeper"]),
     ("kube::", &["dcs/kubernetes"]),
@@ -342,6 +342,26 @@ fn some_crates_are_used_in_one_place_only() {
         }
     }
     assert!(broken.is_empty(), "crates that are used elsewhere:\n{}", broken.join("\n"));
+}
+
+/// Left to itself, each library has its own rules for certificates.
+#[test]
+fn every_client_has_its_tls_from_one_module() {
+    let own = r"ClientConfig::builder|\.dangerous\(|TlsOptions|ClientTlsConfig|\bClient(Builder)?::(try_from|try_default|connect)\(";
+    let more =
+        r"reqwest::(get|Client::(new|default))\(|rustls_(client_config|https_connector|native_certs)|with_\w+_roots";
+    let forbidden = Regex::new(&format!("{own}|{more}")).unwrap();
+    let pairs = [
+        ("Client::builder()", ".tls_backend_preconfigured("),
+        ("HttpsConnectorBuilder::new()", ".with_tls_config("),
+        ("S3Builder::", ".with_http_connector("),
+    ];
+    for (file, text) in sources().iter().filter(|(file, _)| !is_test(file) && *file != "io/tls.rs") {
+        assert_eq!(forbidden.find(text).map(|found| found.as_str()), None, "{file}: use tls::client_config");
+        for (builder, call) in pairs {
+            assert_eq!(text.matches(builder).count(), text.matches(call).count(), "{file}: {builder} needs {call}");
+        }
+    }
 }
 
 /// A new variant must not fall into an arm that was written before it existed.
