@@ -74,6 +74,10 @@ fn typed(file: &Value, dynamic: &Value) -> String {
     let tags = std::mem::take(&mut local.tags);
     let switches = [tags.nofailover(), tags.nosync(), tags.noloadbalance(), tags.clonefrom(), tags.nostream()];
     let priorities = [tags.failover_priority(), tags.sync_priority()];
+    // The REST server has these two defaults.
+    let limits = pgherd_api::ServerLimits::default();
+    local.restapi.handshake_timeout.get_or_insert(limits.head);
+    local.restapi.request_timeout.get_or_insert(limits.body.time);
     local.document.clear();
     local.bootstrap.as_mut().unwrap().section.clear();
     shared.document.clear();
