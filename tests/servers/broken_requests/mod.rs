@@ -185,6 +185,7 @@ fn types() -> Vec<RequestCase> {
     cases.push(post("/restart", deep("[", "]"), 400, BAD_REQUEST));
     cases.push(post("/restart", deep(r#"{"role":"#, "}"), 400, BAD_REQUEST));
     cases.push(case("PATCH [1]", with_body("PATCH", "/config", "", "[1]"), 400, BAD_REQUEST));
+    cases.push(case("PATCH pause", with_body("PATCH", "/config", "", r#"{"pause": "perhaps"}"#), 400, "true or false"));
     cases.push(case("PUT {}", with_body("PUT", "/config", "", "{}"), 400, BAD_REQUEST));
     cases.push(case("PATCH nesting", with_body("PATCH", "/config", "", deep(r#"{"a":"#, "}")), 400, BAD_REQUEST));
     cases
@@ -371,7 +372,7 @@ async fn a_hundred_invalid_requests_get_responses_and_the_agent_keeps_running() 
     for body in [
         r#"{"ttl": [[]], "loop_wait": "never", "retry_timeout": {}}"#,
         r#"{"postgresql": 7, "slots": "x", "ignore_slots": {"a": 1}, "synchronous_mode": {"a": null}}"#,
-        r#"{"standby_cluster": [5], "maximum_lag_on_failover": "-1e99", "pause": "perhaps", "member_slots_ttl": null}"#,
+        r#"{"standby_cluster": [5], "maximum_lag_on_failover": "-1e99", "member_slots_ttl": null}"#,
         r#"{"postgresql": {"parameters": ["a"], "pg_hba": 5, "pg_ident": {"x": []}, "use_slots": "maybe"}}"#,
     ] {
         let response = send(port, &case("PATCH", with_body("PATCH", "/config", "", body), 200, "")).await;
