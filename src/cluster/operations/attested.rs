@@ -11,7 +11,7 @@ use crate::operations::order::Order;
 /// a lower role cannot use up the room of a higher one.
 const MAX_OPEN: usize = 4;
 
-/// The same for an administrator, who may link many databases at once.
+/// An administrator may have this many runs of one command open, in order to link many databases at once.
 const MAX_OPEN_OF_ADMINISTRATOR: usize = 50;
 
 impl Operation {
@@ -142,7 +142,7 @@ impl Run {
 
 impl Runs {
     /// Ends the runs of killed commands that a client has ended in its copy of the key. Each command does that for a
-    /// run in its way, whatever its role. `is_silent`: the member itself has seen that a run is no longer renewed.
+    /// run in its way, whatever its role. `is_silent` returns whether this member has seen the renewals of a run stop.
     pub fn give_up(&mut self, proposed: &Self, is_silent: impl Fn(&Run) -> bool) {
         for run in proposed.iter() {
             let is_left = self.get(&run.id).is_some_and(|known| known.owner.is_none() && is_silent(known));

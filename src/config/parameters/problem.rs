@@ -12,7 +12,8 @@ pub fn problems_in_file(document: &Value) -> Vec<Finding> {
     problems_with_server(document, &|_| None)
 }
 
-/// The same on a host with a server. `exists`: whether it has a parameter; `None` if that is not known.
+/// Checks the parameters of a file against this host's server. `exists` returns whether the server has a parameter,
+/// or `None` if the server does not say.
 pub fn problems_with_server(document: &Value, exists: &dyn Fn(&str) -> Option<bool>) -> Vec<Finding> {
     let problem = |name: &str, value: &Value| problem_with(name, value, exists(name));
     let of_section = |section: String| {

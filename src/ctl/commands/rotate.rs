@@ -400,7 +400,7 @@ impl Rotation<'_> {
         Waiter::every(POLL_INTERVAL).until(self.limit, look).await
     }
 
-    /// Fails if the cluster expects members that do not run, because nobody has seen their files.
+    /// Fails if a member is stopped, because this command cannot check the password of a stopped member.
     fn check_absent(&self, setting: &str) -> Result<(), CtlError> {
         let absent = Vec::from_iter(sharing_groups(&self.view).flat_map(|(_, keys)| keys.expected_names())).join(", ");
         if absent.is_empty() {

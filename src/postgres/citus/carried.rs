@@ -62,7 +62,7 @@ impl Carried<'_> {
         self.call(&escape_literal(&address.host), &address.port.to_string())
     }
 
-    /// The same for the server in the present row of `pg_dist_node`.
+    /// Returns the call that runs the statement on the server in the current row of `pg_dist_node`.
     pub(super) fn sent_to_row(self) -> String {
         self.call("nodename", "nodeport")
     }

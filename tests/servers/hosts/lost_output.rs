@@ -1,4 +1,4 @@
-//! Commands that change a real cluster while nobody gets their output.
+//! Checks that commands change a real cluster although their output is a closed pipe or a full disk.
 
 use std::fs::File;
 use std::process::Stdio;
