@@ -176,7 +176,7 @@ fn say_next_steps(places: &Places, local: &LocalConfig) {
     say("\nA user with a database, and when all hosts have joined, its URI:");
     say(&steps.join("\n"));
     say(&format!(
-        "Applications verify the servers with {}; `dsn --driver` prints a URI that does",
+        "Applications verify the servers with {};\n`dsn --driver` prints a URI that does",
         places.ca().display()
     ));
 }
