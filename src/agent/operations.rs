@@ -199,7 +199,7 @@ impl AgentOperations {
             OperationCommand::FindOldData => return upgrades.find_old_data().await,
             OperationCommand::DeleteOldData => return upgrades.delete_old_data().await,
         };
-        result.map_or_else(CommandReply::refused, CommandReply::Ok)
+        result.map_or_else(CommandReply::Refused, CommandReply::Ok)
     }
 
     fn cancel(&self, selector: &RunSelector) -> Result<(), String> {

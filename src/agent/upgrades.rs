@@ -114,14 +114,14 @@ impl Upgrades {
         let (data_dir, upgrade) = (installation.data_dir(), installation.config().upgrade.clone());
         match spawn::blocking(move || major_upgrade::find_old_data(&data_dir, &upgrade?.from_id)).await {
             Ok(found) => CommandReply::Ok(serde_json::json!(found).to_string()),
-            Err(error) => CommandReply::refused(error.to_string()),
+            Err(error) => CommandReply::Refused(error.to_string()),
         }
     }
 
     /// Gives the way back up.
     pub(super) async fn delete_old_data(&self) -> CommandReply {
         if self.shared.read(|state| state.settings.upgrade.as_ref().is_some_and(|it| it.back_to.is_some())) {
-            return CommandReply::refused("the cluster returns to the old version".to_owned());
+            return CommandReply::Refused("the cluster returns to the old version".to_owned());
         }
         let data_dir = self.server.installation().data_dir();
         let deleted = spawn::blocking(move || major_upgrade::delete_old_data(&data_dir)).await;
@@ -131,7 +131,7 @@ impl Upgrades {
                 CommandReply::Ok("deleted".to_owned())
             }
             Ok(None) => CommandReply::Ok("this member keeps no old data".to_owned()),
-            Err(error) => CommandReply::refused(error.to_string()),
+            Err(error) => CommandReply::Refused(error.to_string()),
         }
     }
 
@@ -254,7 +254,7 @@ impl UpgradeHost for Upgrades {
             return Ok(());
         }
         let refused = match reply {
-            Reply::Refused(why) => why.text,
+            Reply::Refused(why) => why,
             Reply::Ok(_) => "the agent's log says why".to_owned(),
         };
         let why = major_upgrade::failure(&data_dir).map_or(refused, |why| format!("pg_upgrade: {why}"));

@@ -12,6 +12,7 @@ use super::wire::ApiResponse;
 use pgherd_cluster::backup::{BackupKind, BackupRequestId};
 use pgherd_cluster::guards::{MAX_ID, is_id};
 use pgherd_cluster::operations::order::{Order, OrderTerms};
+use pgherd_cluster::operations::refusal::RequestRefusal;
 use pgherd_cluster::operations::running::Run;
 use pgherd_cluster::restore::{RestorePoint, RestoreTarget};
 use pgherd_cluster::tags::is_truthy;
@@ -110,7 +111,7 @@ pub(super) async fn answer(node: &dyn RestBackend, request: &ApiRequest, usual: 
     }
     let text = match node.command(NodeCommand::Operation(command.into())).await {
         CommandReply::Ok(text) => text,
-        CommandReply::Refused(why) => return Err(ApiResponse::refusal(refused, why)),
+        CommandReply::Refused(why) => return Err(ApiResponse::refusal(refused, RequestRefusal::from_text(why))),
     };
     if request.endpoint() == Endpoint::Submit {
         return Ok(ApiResponse::full(done, "application/json", text));

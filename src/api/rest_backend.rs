@@ -395,14 +395,7 @@ pub enum CommandReply {
     /// The command was executed or started.
     Ok(String),
     /// The command was refused.
-    Refused(RequestRefusal),
-}
-
-impl CommandReply {
-    /// Makes a refusal that clients only show.
-    pub fn refused(text: String) -> Self {
-        Self::Refused(text.into())
-    }
+    Refused(String),
 }
 
 /// Why this member does not accept a primary without the DCS.

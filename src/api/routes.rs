@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use pgherd_cluster::access::AccessRole;
 use pgherd_cluster::guards::check_config;
 use pgherd_cluster::operations::order::OrderTerms;
-use pgherd_cluster::operations::refusal::RefusalCode;
+use pgherd_cluster::operations::refusal::{RefusalCode, RequestRefusal};
 use pgherd_cluster::sites::SITES;
 use pgherd_cluster::tags::is_truthy;
 use pgherd_cluster::{ClusterView, FailoverKey, MemberName, PostgresState, Role};
@@ -372,7 +372,7 @@ async fn run_command(node: &dyn RestBackend, command: NodeCommand, done: u16, re
     let status = |code| StatusCode::from_u16(code).unwrap_or(StatusCode::SERVICE_UNAVAILABLE);
     match node.command(command).await {
         CommandReply::Ok(text) => ApiResponse::text(status(done), text),
-        CommandReply::Refused(why) => ApiResponse::refusal(status(refused), why),
+        CommandReply::Refused(why) => ApiResponse::refusal(status(refused), RequestRefusal::from_text(why)),
     }
 }
 

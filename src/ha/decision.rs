@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use pgherd_cluster::operations::refusal::RequestRefusal;
 use pgherd_cluster::{
     ArchiveNeed, Callback, Cause, LeaderChange, MemberName, Recovery, Role, SlotCopyUpdate, SlotSync, Status, StopMode,
     SyncState, Timeline, Upstream, Version, WantedSlot,
@@ -315,7 +314,7 @@ pub enum Reply {
     /// Done or started, with a message.
     Ok(String),
     /// Refused, with the reason.
-    Refused(RequestRefusal),
+    Refused(String),
 }
 
 /// A long task. One runs at a time, beside the loop.

@@ -24,7 +24,7 @@ pub(super) fn leave(cx: &mut Context<'_>, id: u64) {
         None
     };
     let reply = match refusal.clone() {
-        Some(why) => Reply::Refused(why),
+        Some(why) => Reply::Refused(why.into_text()),
         None => Reply::Ok("leaving".into()),
     };
     cx.step(Step::Reply { id, reply });
@@ -38,7 +38,7 @@ pub(super) fn leave(cx: &mut Context<'_>, id: u64) {
 /// request stays pending, and the functions below take effect.
 pub(super) fn forget(cx: &mut Context<'_>, id: u64, name: &MemberName) {
     let reply = match objection(cx, name) {
-        Some(why) => Reply::Refused(why),
+        Some(why) => Reply::Refused(why.into_text()),
         None if is_forgotten(cx, name) => {
             cx.info(format!("Member '{name}' is forgotten, as an operator has requested"));
             Reply::Ok("forgotten".into())

@@ -83,7 +83,7 @@ fn clear_nosync(cx: &mut Context<'_>) {
 }
 
 fn refuse(cx: &mut Context<'_>, id: u64, why: impl Into<RequestRefusal>) -> RuleResult {
-    cx.step(Step::Reply { id, reply: Reply::Refused(why.into()) });
+    cx.step(Step::Reply { id, reply: Reply::Refused(why.into().into_text()) });
     PASS
 }
 

@@ -278,7 +278,7 @@ fn answer_restart(cx: &mut Context<'_>, outcome: &TaskOutcome) {
     let reply = match outcome {
         TaskOutcome::Started(StartOutcome::Running) => Reply::Ok("restarted successfully".into()),
         TaskOutcome::Started(StartOutcome::StillStarting) => Reply::Refused("postgres is still starting".into()),
-        TaskOutcome::Failed(why) => Reply::Refused(format!("restart failed: {why}").into()),
+        TaskOutcome::Failed(why) => Reply::Refused(format!("restart failed: {why}")),
         TaskOutcome::Cancelled
         | TaskOutcome::Done
         | TaskOutcome::Promoted(_)

@@ -58,7 +58,7 @@ fn answer_plan(mut plan: RestorePlan, missing: Result<Vec<String>, PgError>) -> 
     if let Ok(missing) = &missing
         && let Some(first) = missing.first()
     {
-        return CommandReply::refused(format!(
+        return CommandReply::Refused(format!(
             "the archive lacks WAL between backup {} and that point (missing segments: {}, the first is {first}); \
              choose an earlier target or a later backup",
             plan.backup,
@@ -100,8 +100,8 @@ impl Backups {
                 let missing = self.missing_wal(&from, &plan).await;
                 answer_plan(plan, missing)
             }
-            Ok(None) => CommandReply::refused("this order restores no backup".to_owned()),
-            Err(error) => CommandReply::refused(error.to_string()),
+            Ok(None) => CommandReply::Refused("this order restores no backup".to_owned()),
+            Err(error) => CommandReply::Refused(error.to_string()),
         }
     }
 
@@ -111,7 +111,7 @@ impl Backups {
         let plan = match self.base(&order, Purpose::Clone).await {
             Ok(plan) if plan.unknown_wal.is_some() => return CommandReply::Ok(serde_json::json!(plan).to_string()),
             Ok(plan) => plan,
-            Err(error) => return CommandReply::refused(error.to_string()),
+            Err(error) => return CommandReply::Refused(error.to_string()),
         };
         if self.archiving_timeline().is_err() {
             return answer_plan(plan, Err(refused("no primary archives to this repository now")));
@@ -127,18 +127,18 @@ impl Backups {
     /// Creates a restore point. Returns when it is in the archive.
     pub(crate) async fn order_point(&self, name: &str) -> CommandReply {
         if let Err(why) = self.check_ready() {
-            return CommandReply::refused(why.to_owned());
+            return CommandReply::Refused(why.to_owned());
         }
         let known = self.state.lock().published.backups.clone().unwrap_or_default();
         if ha::backup::restore_points(&known).any(|point| point.name == name) {
-            return CommandReply::refused(format!("there is a restore point {name} already; choose another name"));
+            return CommandReply::Refused(format!("there is a restore point {name} already; choose another name"));
         }
         if self.state.lock().published.last().is_none() {
-            return CommandReply::Refused(RefusalCode::NoBackup.saying(NO_BACKUP));
+            return CommandReply::Refused(RefusalCode::NoBackup.saying(NO_BACKUP).into_text());
         }
         match self.make_point(name, &CancellationToken::new()).await {
             Ok(point) => CommandReply::Ok(format!("{} on timeline {}", point.lsn, point.timeline)),
-            Err(error) => CommandReply::refused(error.to_string()),
+            Err(error) => CommandReply::Refused(error.to_string()),
         }
     }
 

@@ -216,7 +216,7 @@ fn check_replaced(reply: ha::Reply, has_copy: bool) -> Result<(), PgError> {
             warn!("the cluster has the restored data, but the server does not accept connections yet: {why}");
             Ok(())
         }
-        (ha::Reply::Refused(why), true) => Err(refused(why.text)),
+        (ha::Reply::Refused(why), true) => Err(refused(why)),
         (ha::Reply::Ok(_), true) => {
             Err(refused("the data could not be replaced; the server continues with the old data, see the agent's log"))
         }

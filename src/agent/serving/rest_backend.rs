@@ -369,7 +369,7 @@ impl api::RestBackend for AgentNode {
             NodeCommand::RestartAgent => {
                 return match self.program.restart().await {
                     Ok(version) => api::CommandReply::Ok(format!("the agent starts again as version {version}")),
-                    Err(why) => api::CommandReply::refused(why),
+                    Err(why) => api::CommandReply::Refused(why),
                 };
             }
             NodeCommand::Leave if matches!(self.files.local().dcs, DcsConfig::Kubernetes(_)) => {

@@ -66,27 +66,66 @@ pub enum RefusalCode {
     NeedsCertificate,
 }
 
+/// The words of each refusal, in small letters. The first match counts.
+const WORDS: &[(&str, RefusalCode)] = &[
+    ("could not start again", RefusalCode::WouldNotStart),
+    ("there is no backup yet", RefusalCode::NoBackup),
+    ("status unknown", RefusalCode::OutcomeUnknown),
+    ("no good candidates", RefusalCode::NoCandidate),
+    ("does not match with sync_standby", RefusalCode::CandidateNotSynchronous),
+    ("can not find sync_standby", RefusalCode::NoSynchronousStandby),
+    ("can not find members in site", RefusalCode::EmptySite),
+    ("leader name does not match", RefusalCode::OtherLeader),
+    ("only to a specific candidate", RefusalCode::NeedsCandidate),
+    ("end of maintenance mode in the past", RefusalCode::PauseEndPassed),
+    ("in the past", RefusalCode::TimePassed),
+    ("in the paused state", RefusalCode::Paused),
+    ("in maintenance mode", RefusalCode::Paused),
+    ("already in progress", RefusalCode::Busy),
+    ("cluster has no leader", RefusalCode::NoLeader),
+    ("i am the leader", RefusalCode::IsLeader),
+    ("would start as a primary", RefusalCode::WouldBePrimary),
+    ("restart conditions", RefusalCode::RestartConditions),
+    ("key is still in the dcs", RefusalCode::StillRegistered),
+    ("still replicates from this one", RefusalCode::StillReplicating),
+    ("only the leader forgets", RefusalCode::NotLeader),
+    ("already scheduled", RefusalCode::AlreadyScheduled),
+    ("its cluster has no such second site", RefusalCode::UnknownSite),
+    ("unknown field", RefusalCode::UnknownField),
+];
+
 impl RefusalCode {
+    /// Finds the code of a refusal that arrives as a text: from Patroni, an earlier agent, the HA loop or an operation.
+    pub fn of_text(text: &str) -> Option<Self> {
+        let text = text.to_lowercase();
+        WORDS.iter().find(|(words, _)| text.contains(words)).map(|(_, code)| *code)
+    }
+
     /// Makes a refusal with this code.
     pub fn saying(self, text: impl Into<String>) -> RequestRefusal {
         RequestRefusal { code: Some(self), text: text.into() }
     }
 }
 
-/// A refusal. Journals store only its text, so a comparison ignores the code: a replay must find the same decision.
-#[derive(Clone, Debug, Eq, Serialize, Deserialize)]
-#[serde(transparent)]
+/// A refusal, with the code by which a client chooses its next step.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RequestRefusal {
     /// `None`: clients only show this refusal.
-    #[serde(skip)]
     pub code: Option<RefusalCode>,
     /// The reason, in Patroni's words if Patroni has this refusal.
     pub text: String,
 }
 
-impl PartialEq for RequestRefusal {
-    fn eq(&self, other: &Self) -> bool {
-        self.text == other.text
+impl RequestRefusal {
+    /// Returns the text for a reply of the HA loop or of a command, whose released types and journals have no code.
+    pub fn into_text(self) -> String {
+        debug_assert!(self.code.is_none() || self.code == RefusalCode::of_text(&self.text), "{self:?} loses its code");
+        self.text
+    }
+
+    /// Restores a refusal from the text of such a reply.
+    pub fn from_text(text: String) -> Self {
+        Self { code: RefusalCode::of_text(&text), text }
     }
 }
 
@@ -113,10 +152,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_journal_has_only_the_text() {
-        for refusal in [RefusalCode::Busy.saying("no"), "no".into()] {
-            assert_eq!(serde_json::to_value(&refusal).unwrap(), "no");
-            assert_eq!(serde_json::from_value::<RequestRefusal>("no".into()).unwrap(), refusal);
+    fn no_words_hide_later_ones() {
+        for &(words, code) in WORDS {
+            assert_eq!(RequestRefusal::from_text(code.saying(words).into_text()).code, Some(code));
         }
     }
 }

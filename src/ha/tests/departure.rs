@@ -13,7 +13,7 @@ fn reply(decision: &Decision) -> Option<(&str, bool)> {
     let reply = |step| if let &Step::Reply { id: 9, ref reply } = step { Some(reply) } else { None };
     Some(match decision.steps.iter().find_map(reply)? {
         Reply::Ok(text) => (text.as_str(), false),
-        Reply::Refused(why) => (why.text.as_str(), true),
+        Reply::Refused(why) => (why.as_str(), true),
     })
 }
 

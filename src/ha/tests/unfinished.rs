@@ -187,7 +187,7 @@ fn data_are_replaced_only_when_the_source_is_reachable() {
     let decision = scenario.play_until(|done| done.source = Some(Err("connection refused".into())));
     assert!(task_of(&decision).is_none());
     let refused =
-        |step: &Step| matches!(step, Step::Reply { reply: Reply::Refused(why), .. } if why.text.contains("refused"));
+        |step: &Step| matches!(step, Step::Reply { reply: Reply::Refused(why), .. } if why.contains("refused"));
     assert!(decision.steps.iter().any(refused), "{:?}", decision.steps);
     scenario.seen.done.source = Some(Ok(()));
     assert!(matches!(task_of(&scenario.decide()), Some(Task::Clone { .. })));

@@ -84,7 +84,7 @@ impl ModelClient {
         sleep(DELAY).await;
         match reply {
             Reply::Ok(_) => Ok(()),
-            Reply::Refused(why) => Err(why.text),
+            Reply::Refused(why) => Err(why),
         }
     }
 
