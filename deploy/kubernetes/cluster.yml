@@ -224,6 +224,10 @@ spec:
           valueFrom:
             fieldRef:
               fieldPath: metadata.namespace
+        - name: PGHERD_MACHINE
+          valueFrom:
+            fieldRef:
+              fieldPath: spec.nodeName
         - name: POD_IP
           valueFrom:
             fieldRef:

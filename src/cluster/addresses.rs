@@ -3,6 +3,7 @@
 use core::net::IpAddr;
 
 use super::member::{Member, parse_conn_url};
+use super::names::MemberName;
 
 /// A member that others cannot find by its address.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -13,6 +14,20 @@ pub struct AddressProblem {
     pub setting: &'static str,
     /// A sentence without a full stop that names the member and its address.
     pub text: String,
+}
+
+/// The machine that a member reports, or else the host in its address. `None`: the address is one of every host, as in
+/// a trial on one computer.
+pub fn machine(member: &Member) -> Option<String> {
+    let reported = member.data.get("machine").and_then(|name| name.as_str()).filter(|name| !name.is_empty());
+    reported.map(str::to_owned).or_else(|| Some(member.address()?.0).filter(|host| !is_of_every_host(host)))
+}
+
+/// The other members that would be lost with the machine of this member.
+pub fn neighbours(members: &[Member], name: &MemberName) -> Vec<MemberName> {
+    let own = members.iter().find(|member| member.name == *name).and_then(machine);
+    let is_there = |member: &&Member| member.name != *name && own.is_some() && machine(member) == own;
+    members.iter().filter(is_there).map(|member| member.name.clone()).collect()
 }
 
 /// Whether every host resolves this address to itself: loopback, "all addresses", or the path of a socket.

@@ -42,6 +42,11 @@ pub struct MemberReport {
     /// Everybody who can reach its REST API may give it commands.
     #[serde(rename = "api_open")]
     pub is_api_open: bool,
+    /// Only in the key: the machine below its container or virtual machine, if the agent was told.
+    pub machine: Option<String>,
+    /// Only in the key: its agent was asked to end.
+    #[serde(rename = "leaving")]
+    pub is_leaving: bool,
     /// Since when the standby has waited for its upstream, in seconds since the epoch; only after a long wait.
     pub connecting_since: Option<i64>,
     /// The member that it streams from, if that is another one than its tag `replicatefrom` names or, without this tag,

@@ -46,6 +46,9 @@ pub struct Memory {
     pub rewind: RewindState,
     /// The current demotion.
     pub demotion: Option<Demotion>,
+    /// Since when the agent has been asked to end and to stop its server, monotonic.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub leaving_since_ms: Option<u64>,
     /// Planned switchovers.
     pub switchover: SwitchoverMemory,
     /// Promotions of the server.

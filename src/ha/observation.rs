@@ -158,6 +158,9 @@ pub struct NodeConfig {
     /// Where this member runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub site: Option<String>,
+    /// The machine below this member's container or virtual machine.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub machine: Option<String>,
     /// The configured tags.
     pub tags: Tags,
     /// The published connection URL.

@@ -81,6 +81,8 @@ fn report(seen: &Observation, memory: &Memory) -> MemberReport {
     let slots = seen.instance.monitor.iter().filter(|monitor| monitor.in_recovery).flat_map(|monitor| &monitor.slots);
     MemberReport {
         knows_sites: seen.settings.sites.is_some(),
+        machine: seen.node.machine.clone(),
+        is_leaving: memory.leaving_since_ms.is_some(),
         is_api_open: seen.node.is_api_open,
         connecting_since: memory.stream.connecting_since.filter(|_| awaits_upstream),
         namesakes: memory.sync.namesakes.keys().cloned().collect(),

@@ -41,6 +41,7 @@ pub(super) mod relaying;
 mod rewinding;
 mod start_ended;
 mod starting;
+mod still_needed;
 mod streaming;
 mod switchover;
 mod task_running;

@@ -247,6 +247,7 @@ fn member(rng: &mut SeededRng) -> MemberSetup {
     MemberSetup {
         tags,
         site: None,
+        machine: None,
         cannot_rewind,
         remove_on_divergence: cannot_rewind || rng.percent(10),
         remove_on_rewind_failure,

@@ -187,6 +187,7 @@ impl ConfigSource for SimConfigSource {
             name: name.clone(),
             scope: "sim".into(),
             site: setup.site.clone(),
+            machine: setup.machine.clone(),
             tags: self.servers.state().tags[self.index].clone(),
             conn_url: format!("postgres://{name}:5432/postgres"),
             api_url: format!("http://{name}:8008/patroni"),

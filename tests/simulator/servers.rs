@@ -46,6 +46,8 @@ pub(crate) struct MemberSetup {
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) site: Option<String>,
     #[serde(skip_serializing_if = "is_default")]
+    pub(crate) machine: Option<String>,
+    #[serde(skip_serializing_if = "is_default")]
     pub(crate) cannot_rewind: bool,
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) remove_on_divergence: bool,

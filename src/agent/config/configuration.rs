@@ -536,6 +536,7 @@ fn node(local: &LocalConfig, postgres: Option<&PostgresConfig>, dynamic: &Map<St
         name: local.name.clone(),
         scope: local.scope.clone(),
         site: local.site.clone().or_else(|| SiteRecord::read(dynamic).map(|record| record.here)),
+        machine: std::env::var("PGHERD_MACHINE").ok(),
         tags: local.tags.clone(),
         conn_url: postgres.map(PostgresConfig::conn_url).unwrap_or_default(),
         api_url: local.restapi.api_url(),

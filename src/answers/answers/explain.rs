@@ -17,7 +17,7 @@ use pgherd_config::Dynamic;
 use pgherd_ha::forecast::{ForecastInput, MemberForecast, Requirement};
 
 use super::consumers::Consumers;
-use super::forecast::{advice, is_guarded, server_problem, succession};
+use super::forecast::{advice, is_guarded, machine_obstacle, server_problem, succession};
 use super::requirements::requirements;
 use super::{all_of, any_of, sites};
 
@@ -273,12 +273,16 @@ impl Explainer<'_> {
         reasons.extend(view.site_report().map(site_summary));
     }
 
+    fn host_obstacle(&self) -> Option<String> {
+        self.survey.etcd_obstacle().or_else(|| machine_obstacle(&self.situation).filter(|_| !self.next.is_empty()))
+    }
+
     fn runbook_without_successor(&self) -> Option<Runbook> {
-        (self.next.is_empty() || self.survey.etcd_obstacle().is_some()).then_some(Runbook::NoFailover)
+        (self.next.is_empty() || self.host_obstacle().is_some()).then_some(Runbook::NoFailover)
     }
 
     fn failover_text(&self, leader: &str) -> String {
-        match (self.next.is_empty(), self.survey.etcd_obstacle()) {
+        match (self.next.is_empty(), self.host_obstacle()) {
             (false, Some(why)) if *self.question == Question::Leader => format!(
                 "{} would lead if only the server of {leader} failed; no member could take over if the host of \
                  {leader} were lost now: {why}",
@@ -327,7 +331,7 @@ impl Explainer<'_> {
         explanation.answer = self.failover_text(leader);
         self.change_of_leader(explanation);
         explanation.reasons.extend(sites::held_back(self.survey, &self.situation));
-        let witnesses = self.survey.fast_failover().filter(|_| self.survey.etcd_obstacle().is_none());
+        let witnesses = self.survey.fast_failover().filter(|_| self.host_obstacle().is_none());
         explanation.reasons.extend(witnesses.map(|it| format!("fast failover is {}", fast_failover(&it))));
         explanation.next.push(self.facts.target().ctl("forecast", &[]).to_string());
     }
@@ -447,7 +451,7 @@ impl Explainer<'_> {
                 let why = self.preference(&name.into(), others).map(|why| format!(", and {why}")).unwrap_or_default();
                 reasons.push(format!("{} would take over before it{why}", any_of(others)));
             }
-            Some(MemberForecast::Races) => reasons.push(match self.survey.etcd_obstacle() {
+            Some(MemberForecast::Races) => reasons.push(match self.host_obstacle() {
                 Some(why) => format!("it could not take over if the leader's host were lost now: {why}"),
                 None => "it would take over if the leader were lost now".to_owned(),
             }),

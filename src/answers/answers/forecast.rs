@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::documents::{Excluded, FaultCost, FaultWord, Forecast};
 use crate::view::{Change, Part, Survey, bytes, in_state};
 use pgherd_api::NodeStatus;
+use pgherd_cluster::addresses::neighbours;
 use pgherd_cluster::etcd_state::EtcdState;
 use pgherd_cluster::{MemberName, PeerAnswer};
 use pgherd_config::by_role::SettingsRole;
@@ -13,7 +14,7 @@ use pgherd_config::parameters::skips_standbys;
 use pgherd_ha::forecast::{self, Crash, Fault, FaultForecast, ForecastInput, MemberForecast, Outage};
 
 use super::requirements::has_promised;
-use super::{any_of, sites};
+use super::{all_of, any_of, sites};
 
 /// The forecast for a cluster. Without a leader, it contains the members that would take over now.
 pub fn forecast(survey: &Survey) -> Forecast {
@@ -58,7 +59,15 @@ pub fn forecast(survey: &Survey) -> Forecast {
         double_loss: double_loss(survey, &situation, &successors),
         sites: sites::held_back(survey, &situation).into_iter().chain(site_loss).collect(),
         etcd_obstacle,
+        machine_obstacle: machine_obstacle(&situation).filter(|_| !successors.is_empty()),
     }
+}
+
+/// Why no member takes over after the loss of a machine that the leader shares with other members.
+pub(crate) fn machine_obstacle(situation: &ForecastInput<'_>) -> Option<String> {
+    situation.successors_elsewhere().filter(Vec::is_empty)?;
+    let lost = neighbours(&situation.view.members, situation.view.leader_name()?);
+    Some(format!("{} would be lost with it", all_of(&lost)))
 }
 
 /// What happens if the leader and its successor are lost at once. `None`: the cluster or its own etcd has fewer than

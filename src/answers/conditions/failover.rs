@@ -1,11 +1,14 @@
 //! Whether the loss of the leader would end in a quick and safe failover.
 
+use std::collections::BTreeMap;
+
 use super::facts::{Facts, some};
 use super::found::Found;
 use super::kind::{Kind, kinds};
 use crate::answers::forecast::{forecast, is_guarded};
 use crate::answers::{all_of, any_of, sites};
 use crate::view::{ClusterTiming, ShownRole, Survey, fast_failover, is_replication_unknown};
+use pgherd_cluster::addresses::machine;
 use pgherd_cluster::tags::is_truthy;
 use pgherd_cluster::{Member, WITNESSED};
 use pgherd_config::FastFailover;
@@ -14,8 +17,10 @@ use pgherd_ha::forecast::ForecastInput;
 kinds! {
     /// No member could take over if the leader were lost now.
     NO_SUCCESSOR = Kind::risk("takeover").critical().alert("PgherdNoFailover");
-    /// The cluster's own etcd would have no majority without the leader's host.
+    /// No member could take over without the leader's host: the own etcd or an election needs what runs there.
     LEADER_HOST_NEEDED = Kind::risk("takeover");
+    /// Several members run on one machine, so they are only one copy of the data.
+    MACHINE_SHARED = Kind::risk("machines");
     /// No standby that can be synchronous is spare. It is critical if strict mode has none.
     FEW_SYNC_CANDIDATES = Kind::risk("candidates");
     /// `fast_failover` is set, but the leader has no witnesses.
@@ -44,7 +49,7 @@ pub(super) fn find(facts: &Facts<'_>, found: &mut Found) {
         found.raise(GUARD_MISSING, text).say("the log of its agent says why there is none");
     }
     let Some(survey) = facts.survey else { return };
-    for look in [timing, failsafe, takeover, agents, candidates, places, watchdogs, witnesses] {
+    for look in [timing, failsafe, takeover, agents, candidates, machines, places, watchdogs, witnesses] {
         look(facts, survey, found);
     }
 }
@@ -95,7 +100,7 @@ fn takeover(facts: &Facts<'_>, survey: &Survey, found: &mut Found) {
             Some(why) => format!("no member could take over ({})", why.join("; ")),
         };
         found.raise(NO_SUCCESSOR, text).next(explain);
-    } else if let Some(why) = &forecast.etcd_obstacle {
+    } else if let Some(why) = forecast.host_obstacle() {
         let text = format!("{next} would take over, but not after the loss of the leader's host: {why}");
         found.raise(LEADER_HOST_NEEDED, text).next(explain);
     }
@@ -137,6 +142,18 @@ fn candidates(_: &Facts<'_>, survey: &Survey, found: &mut Found) {
     };
     let condition = found.raise(FEW_SYNC_CANDIDATES, counted(text)).critical_if(able == 0 && is_strict);
     condition.say("add a replica, or mend those that do not stream");
+}
+
+fn machines(_: &Facts<'_>, survey: &Survey, found: &mut Found) {
+    let mut by_machine = BTreeMap::<String, Vec<&str>>::new();
+    for (machine, member) in survey.view.members.iter().filter_map(|member| Some((machine(member)?, member))) {
+        by_machine.entry(machine).or_default().push(&member.name);
+    }
+    for (machine, names) in by_machine.iter().filter(|(_, names)| names.len() > 1) {
+        let advice =
+            "give each member its own machine; if they only share an address, set PGHERD_MACHINE for each agent";
+        found.raise(MACHINE_SHARED, format!("{} would be lost together with {machine}", all_of(names))).say(advice);
+    }
 }
 
 fn places(facts: &Facts<'_>, survey: &Survey, found: &mut Found) {

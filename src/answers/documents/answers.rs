@@ -328,6 +328,9 @@ pub struct Forecast {
     pub consumers: Vec<String>,
     /// Why no member takes over if the leader's whole host is lost: the cluster's own etcd needs it. Else null.
     pub etcd_obstacle: Option<String>,
+    /// Why no member takes over if the leader's whole host is lost: other members run on it, too. Else absent.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub machine_obstacle: Option<String>,
     /// The other hosts that the cluster's own etcd needs, as a sentence; null if there are none.
     pub needed_hosts: Option<String>,
     /// With five members or more: what happens if the leader and its successor are lost at once, as a sentence. Else
@@ -343,7 +346,12 @@ pub struct Forecast {
 impl Forecast {
     /// Whether a member takes over, however the leader is lost.
     pub fn has_successor(&self) -> bool {
-        !self.successors.is_empty() && self.etcd_obstacle.is_none()
+        !self.successors.is_empty() && self.host_obstacle().is_none()
+    }
+
+    /// Why no member takes over if the leader's whole host is lost.
+    pub fn host_obstacle(&self) -> Option<&String> {
+        self.etcd_obstacle.as_ref().or(self.machine_obstacle.as_ref())
     }
 }
 

@@ -340,7 +340,7 @@ pub(super) fn alarm(text: &str, next: &[String], style: TermStyle) -> Vec<String
 /// Says who takes over if the leader is lost now.
 pub fn successors(forecast: &Forecast) -> String {
     let any_of = |names: &Vec<String>| names.join(" or ");
-    if let (Some(leader), Some(why)) = (&forecast.leader, &forecast.etcd_obstacle) {
+    if let (Some(leader), Some(why)) = (&forecast.leader, forecast.host_obstacle()) {
         return format!("If the host of {leader} is lost now, no member takes over: {why}.");
     }
     match (&forecast.leader, forecast.successors.as_slice()) {

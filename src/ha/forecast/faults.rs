@@ -8,6 +8,7 @@ use crate::election::failover_possible;
 use crate::handover::{Estimate, replay_ms};
 use crate::observation::NodeConfig;
 use crate::witness::PROMISE_MS;
+use pgherd_cluster::addresses::neighbours;
 use pgherd_cluster::{ClusterView, InstanceState, Lsn, Member, MemberName, MemberReport, WITNESSED};
 use pgherd_config::Dynamic;
 
@@ -144,7 +145,17 @@ impl ForecastInput<'_> {
     /// the first group of the [succession](Self::succession).
     pub fn faults(&self, position: Lsn, next: &[MemberName]) -> Vec<FaultForecast> {
         let Some(leader) = self.view.leader_name() else { return Vec::new() };
-        Fault::ALL.map(|fault| self.fault(fault, leader, position, next)).into()
+        let elsewhere = self.successors_elsewhere().filter(|_| !next.is_empty());
+        let next = |fault| elsewhere.as_deref().filter(|_| fault == Fault::Host).unwrap_or(next);
+        Fault::ALL.map(|fault| self.fault(fault, leader, position, next(fault))).into()
+    }
+
+    /// The members that race after the loss of the leader's machine. `None`: no other member runs on that machine.
+    pub fn successors_elsewhere(&self) -> Option<Vec<MemberName>> {
+        let leader = self.view.leader_name()?;
+        let lost = Some(neighbours(&self.view.members, leader)).filter(|lost| !lost.is_empty())?;
+        let turns = self.succession(&lost.into_iter().chain([leader.clone()]).collect());
+        Some(turns.into_iter().next().unwrap_or_default())
     }
 
     fn fault(&self, fault: Fault, leader: &MemberName, position: Lsn, next: &[MemberName]) -> FaultForecast {
@@ -155,7 +166,8 @@ impl ForecastInput<'_> {
         let is_witnessed =
             member.is_some_and(|it| MemberReport::of(&it.data).fast_failover.as_deref() == Some(WITNESSED));
         let outage = match fault {
-            Fault::Host if is_witnessed => {
+            // A witness may be lost with the leader.
+            Fault::Host if is_witnessed && neighbours(&self.view.members, leader).is_empty() => {
                 Outage { min: Duration::ZERO, max: 2 * ELECTION }.plus(Duration::from_millis(PROMISE_MS))
             }
             Fault::Server | Fault::Agent | Fault::Host => {

@@ -16,7 +16,7 @@ pub(crate) fn dcs_lost(cx: &mut Context<'_>) -> RuleResult {
     requests::refuse_without_dcs(cx);
     leader_change::dcs_lost(cx);
     if cx.seen.is_leaving {
-        return super::leaving::leaving(cx);
+        return super::leaving::stop_and_exit(cx);
     }
     super::demotion::demotion(cx)?;
     cancel_new_primary(cx);

@@ -7,11 +7,19 @@ use crate::reason::{Line, Reason};
 use crate::sync;
 use pgherd_cluster::{DataDir, StopMode};
 
+use super::still_needed::postpone_stop;
+
 /// Decides while the agent is ending.
 pub(crate) fn leaving(cx: &mut Context<'_>) -> RuleResult {
     if !cx.seen.is_leaving {
         return PASS;
     }
+    let postponed = if cx.is_paused() { None } else { postpone_stop(cx) };
+    postponed.unwrap_or_else(|| stop_and_exit(cx))
+}
+
+/// Takes the next step towards the end of the agent.
+pub(super) fn stop_and_exit(cx: &mut Context<'_>) -> RuleResult {
     if cx.is_paused() {
         return exit(cx, true, "Leader key is not deleted and Postgresql is not stopped due paused state");
     }

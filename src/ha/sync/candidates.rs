@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use crate::backoff;
 use crate::context::Context;
 use crate::memory::Condition;
+use pgherd_cluster::addresses::neighbours;
 use pgherd_cluster::{Lsn, Member, MemberName, MemberReport, Monitor, Names, StandbyNames, WalSender};
 
 use super::watch::SILENT_MS;
@@ -19,6 +20,8 @@ pub(super) struct Candidate {
     pub(super) nofailover: bool,
     /// It has a `recovery_min_apply_delay`.
     pub(super) is_delayed: bool,
+    /// It runs on the machine of this primary, so it is no second copy.
+    pub(super) is_neighbour: bool,
 }
 
 /// Polls for standbys that report that they stream but that the primary does not count yet: a standby counts only after
@@ -88,6 +91,7 @@ fn position(monitor: &Monitor, sender: &WalSender) -> Option<Lsn> {
 fn streaming(cx: &Context<'_>) -> Vec<Candidate> {
     let (Some(view), Some(monitor)) = (cx.view(), cx.monitor()) else { return Vec::new() };
     let await_replay = monitor.synchronous_commit == "remote_apply";
+    let neighbours = neighbours(&view.members, cx.me());
     let mut found: Vec<Candidate> = Vec::new();
     for sender in &monitor.senders {
         let member = view.members.iter().find(|member| member.name.matches(&sender.application_name));
@@ -106,13 +110,14 @@ fn streaming(cx: &Context<'_>) -> Vec<Candidate> {
             priority: tags.sync_priority(),
             nofailover: tags.nofailover(),
             is_delayed,
+            is_neighbour: neighbours.contains(&member.name),
         });
     }
     found.sort_by(|a, b| {
         let rank = |c: &Candidate| (Reverse(c.priority), c.is_delayed, Reverse(c.sync_state.clone()));
         rank(a).cmp(&rank(b)).then(b.lsn.cmp(&a.lsn)).then(a.name.cmp(&b.name))
     });
-    found.sort_by_key(|candidate| candidate.nofailover);
+    found.sort_by_key(|candidate| (candidate.nofailover, candidate.is_neighbour));
     found
 }
 
@@ -168,7 +173,9 @@ pub(super) fn choose<'c>(cx: &Context<'_>, candidates: &'c [Candidate], is_quoru
     let mut chosen: Vec<&Candidate> = Vec::new();
     for candidate in candidates.iter().filter(|candidate| reference.bytes_since(candidate.lsn) <= limit) {
         let enough = chosen.len() >= wanted;
-        if if is_quorum { enough && candidate.nofailover } else { enough } {
+        // In a quorum, the neighbours could confirm a commit before it has left this machine.
+        let is_worse = candidate.nofailover || (candidate.is_neighbour && chosen.iter().any(|it| !it.is_neighbour));
+        if enough && (!is_quorum || is_worse) {
             break;
         }
         chosen.push(candidate);

@@ -190,6 +190,10 @@ fn each_fault_has_its_own_consequences() {
     let ours = || cluster().member_field("a", PGHERD_VERSION, json!("0.1.0"));
     let plain = Dynamic::default();
     assert_eq!(told(ours(), plain.clone()), ["server: [a] 0", "agent: [b] 10", "host: [b] 10"]);
+    let on_one = |names: &[&str]| names.iter().fold(ours(), |it, name| it.member_field(name, "machine", json!("m")));
+    assert_eq!(told(on_one(&["a", "b"]), plain.clone()), ["server: [a] 0", "agent: [b] 10", "host: [c] 20"]);
+    assert_eq!(told(on_one(&["a", "b", "c"]), plain.clone())[2], "host: [] ?");
+    assert_eq!(told(on_one(&["b", "c"]), plain.clone())[2], "host: [b] 10");
     let at_once = Dynamic { primary_start_timeout: Duration::ZERO, ..plain.clone() };
     assert_eq!(told(ours(), at_once.clone())[0], "server: [b] 10");
     let barred = json!({"nofailover": true});

@@ -188,6 +188,7 @@ async fn create_pod(server: &Server, namespace: &str, template: &Value) -> BTree
     let value = |variable: &Value| match variable.pointer("/valueFrom/fieldRef/fieldPath").and_then(Value::as_str) {
         Some("metadata.name") => POD.to_owned(),
         Some("metadata.namespace") => namespace.to_owned(),
+        Some("spec.nodeName") => "node1".to_owned(),
         Some("status.podIP") => POD_IP.to_owned(),
         Some(other) => panic!("the test does not know {other}"),
         None if variable.pointer("/valueFrom/secretKeyRef/key").is_some() => "from-secret".to_owned(),

@@ -6,6 +6,7 @@ pub(crate) mod delayed_release;
 mod delayed_renewal;
 mod departure;
 mod fast_failover;
+mod fewer_members;
 mod foreign_dcs;
 mod forged_request;
 mod forgotten_session;

@@ -91,6 +91,10 @@ spec:
             fieldRef:
               fieldPath: metadata.namespace
         {{- end }}
+        - name: PGHERD_MACHINE
+          valueFrom:
+            fieldRef:
+              fieldPath: spec.nodeName
         - name: POD_IP
           valueFrom:
             fieldRef:
