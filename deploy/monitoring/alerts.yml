@@ -756,6 +756,62 @@ groups:
       runbook: pgherdctl runbook connections-refused
       runbook_url: file:///usr/share/doc/pgherd/book/runbooks/connections-refused.html
   - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="DECLARED_DATABASE_GONE"})
+    for: 5m
+    labels: {code: DECLARED_DATABASE_GONE}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: A declared database has existed and is gone. It is not created again."
+      runbook: pgherdctl runbook settings
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/settings.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="DECLARATION_REFUSED"})
+    for: 5m
+    labels: {code: DECLARATION_REFUSED}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: An entry of `postgresql.declared` has a mistake, or names a superuser."
+      runbook: pgherdctl runbook settings
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/settings.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="EXTENSION_MISSING"})
+    for: 5m
+    labels: {code: EXTENSION_MISSING}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: A member lacks the files of a declared extension."
+      runbook: pgherdctl runbook settings
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/settings.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="PASSWORD_FILE_UNUSABLE"})
+    for: 5m
+    labels: {code: PASSWORD_FILE_UNUSABLE}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The password file of a declared role cannot be used on a member."
+      runbook: pgherdctl runbook settings
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/settings.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="PASSWORD_FILE_DIFFERS"})
+    for: 5m
+    labels: {code: PASSWORD_FILE_DIFFERS}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The password file of a declared role has another password than the server."
+      runbook: pgherdctl runbook settings
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/settings.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="DECLARED_OWNER_DIFFERS"})
+    for: 5m
+    labels: {code: DECLARED_OWNER_DIFFERS}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: A declared database has another owner."
+      runbook: pgherdctl runbook settings
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/settings.html
+  - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="DECLARATION_NOT_APPLIED"})
+    for: 5m
+    labels: {code: DECLARATION_NOT_APPLIED}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: A statement for a declared object has failed, or waits for the answer of a member."
+      runbook: pgherdctl runbook settings
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/settings.html
+  - alert: PgherdCondition
     expr: max by (scope, group, member, severity) (pgherd_condition{code="MAINTENANCE_MODE"}) unless on (scope) ALERTS{alertname="PgherdMaintenanceMode"}
     for: 5m
     labels: {code: MAINTENANCE_MODE}

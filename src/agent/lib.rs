@@ -6,6 +6,7 @@ pub mod commands;
 mod config;
 mod cycle;
 mod dcs_refusal;
+mod declared;
 pub mod fencing;
 mod file_thread;
 pub mod lifecycle;

@@ -43,6 +43,7 @@ use super::cycle::failover_forecast::LastForecast;
 use super::cycle::peers::{RestPeers, peer_client};
 use super::cycle::run::Runner;
 use super::cycle::task::chain;
+use super::declared::DeclaredObjects;
 use super::fencing::copied_host::await_own_address;
 use super::fencing::failsafe_term::FailsafeTerm;
 use super::fencing::guard;
@@ -327,7 +328,15 @@ fn start_node(
     let driver = RotationDriver::new(files, &gateway, &rotation, &shared);
     let citus = CitusMember::new(files, server, &shared, &peers, &gateway);
     let among_groups = citus.clone().map(|citus| AbortOnDropHandle::new(spawn::task_on(&ports.helpers, citus.run())));
-    let (operations, work) = AgentOperations::start(server, &shared, &ports, peers, (driver, citus.clone()), stop);
+    let (operations, work) =
+        AgentOperations::start(server, &shared, &ports, Arc::clone(&peers), (driver, citus.clone()), stop);
+    let declared = DeclaredObjects {
+        shared: Arc::clone(&shared),
+        server: Arc::clone(server),
+        peers,
+        operations: Arc::clone(&operations),
+    };
+    let declared = AbortOnDropHandle::new(spawn::task_on(&ports.helpers, declared.run(files.subscribe())));
     let following = Arc::clone(&rotation);
     let following = AbortOnDropHandle::new(spawn::task_on(&ports.helpers, async move { following.follow().await }));
     let leader_port = other_ports::watch_leader(Arc::clone(&shared), Arc::clone(server));
@@ -337,7 +346,7 @@ fn start_node(
         citus,
         gateway,
         rotation,
-        shared,
+        shared: Arc::clone(&shared),
         routing: Arc::clone(&server.installation().routing),
         live_status: LiveStatusCache::new(Arc::clone(&ports.postgres)),
         ports,
@@ -348,12 +357,12 @@ fn start_node(
         files: Arc::clone(files),
         postgres_log: PostgresLog::new(Arc::clone(server)),
         logins: LoginCheck::new(Arc::clone(server)),
-        server_health: ServerHealthReader::new(Arc::clone(server)),
+        server_health: ServerHealthReader::new(server, &shared),
         shared_load: SharedLoad::default(),
         forecast: LastForecast::default(),
-        conditions: LastConditions::new(ServerHealthReader::new(Arc::clone(server))),
+        conditions: LastConditions::new(ServerHealthReader::new(server, &shared)),
     };
-    (Arc::new(node), [work, following, prewarm, leader_port].into_iter().chain(among_groups).collect())
+    (Arc::new(node), [work, following, prewarm, declared, leader_port].into_iter().chain(among_groups).collect())
 }
 
 /// Tells systemd that the loop works, as `GET /liveness` does. This runs on the loop's thread, so a blocked thread is

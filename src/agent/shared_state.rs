@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use pgherd_api::{FailsafeRefusal, FailsafeRequest, RoleState};
 use pgherd_cluster::backup::BackupSummary;
 use pgherd_cluster::citus::GroupsReport;
+use pgherd_cluster::declared::DeclaredObstacle;
 use pgherd_cluster::hot_pages::HotPages;
 use pgherd_cluster::{
     ClusterView, Commits, InstanceState, LeaderKey, Lsn, MemberName, Role, ScheduledRestart, WalOnDisk,
@@ -131,6 +132,8 @@ pub struct AgentState {
     pub(super) is_warming: bool,
     /// See [`pgherd_cluster::MemberReport::groups`].
     pub(super) groups: Option<GroupsReport>,
+    /// What this leader's last round for `postgresql.declared` has left undone.
+    pub(super) declared_obstacles: Vec<DeclaredObstacle>,
     /// The last refusals of the DCS.
     pub(crate) dcs_refusal: Option<DcsRefusal>,
     /// See [`pgherd_cluster::MemberReport::former_name`].
@@ -195,6 +198,7 @@ impl SharedState {
             hot_pages: None,
             is_warming: false,
             groups: None,
+            declared_obstacles: Vec::new(),
             former_name: None,
             dcs_refusal: None,
             unable_from: None,

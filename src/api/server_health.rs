@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use pgherd_cluster::declared::DeclaredReport;
 use pgherd_cluster::upgrade::OldData;
 
 /// The answer. A status document, which Patroni sends for an unknown path, does not have these fields.
@@ -104,6 +105,12 @@ pub struct ServerHealth {
     /// The addresses that have lately asked `/watch/route`, and whether each keeps asking. `None`: an earlier agent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub load_balancers: Option<BTreeMap<String, bool>>,
+    /// `None`: this member has no `postgresql.declared`, or its agent has an earlier version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub declared: Option<DeclaredReport>,
+    /// What `postgresql.memory` comes to on this member, in megabytes. `settings` lacks what is computed from it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory_budget: Option<u64>,
     /// The parameters from the configuration that should be the same on all members. Of those that depend on the role,
     /// only two are here, with the values of a primary: `synchronous_commit` and `default_transaction_read_only`.
     pub settings: BTreeMap<String, String>,

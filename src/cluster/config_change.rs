@@ -26,8 +26,8 @@ impl SettingChange {
 
     /// Whether the old or the new value contains a password, as far as [`redact`] finds it.
     pub fn has_password(&self) -> bool {
-        let values = Value::from([self.old.as_slice(), self.new.as_slice()].concat());
-        let change = Value::Object(Map::from_iter([(self.name(), values)]));
+        let named = |value: &Value| Value::from_iter([(self.name(), value.clone())]);
+        let change = Value::from_iter(self.old.iter().chain(&self.new).map(named));
         let mut redacted = change.clone();
         redact::document(&mut redacted);
         redacted != change
@@ -135,6 +135,8 @@ mod tests {
     fn changes_with_passwords_are_found() {
         let has_password = |after: Value| changes(&Map::new(), &map(after)).iter().any(SettingChange::has_password);
         assert!(has_password(json!({"a": {"password": "x"}})) && has_password(json!({"a": "host=b password=x"})));
+        assert!(!has_password(json!({"password_file": "/a", "app": {"password_file": "/b"}})));
+        assert!(has_password(json!({"password_file": "no path"})) && has_password(json!({"password": "/a"})));
         assert!(!has_password(json!({"ttl": 30, "postgresql": {"parameters": {"work_mem": "4MB"}}})));
     }
 }

@@ -52,7 +52,7 @@ pub enum EventKind {
     Idle,
     /// A warning or an error in the log of an agent.
     Warning,
-    /// An agent has started or ended.
+    /// An agent has started or ended, or has made a change for `postgresql.declared`.
     Agent,
     /// A message in the log of a PostgreSQL server.
     Postgres,

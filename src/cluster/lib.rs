@@ -15,6 +15,7 @@ pub mod command_roles;
 mod commit_wait;
 pub mod config_change;
 pub mod copying;
+pub mod declared;
 pub mod etcd_state;
 pub mod event;
 pub mod faulty_setting;

@@ -19,7 +19,9 @@ pub fn document(value: &mut Value) {
             for (key, value) in fields {
                 let key = key.to_lowercase();
                 if ["password", "passwd", "passphrase", "secret", "token"].iter().any(|word| key.contains(word)) {
-                    if !value.is_null() {
+                    let is_path =
+                        key.ends_with("password_file") && value.as_str().is_some_and(|it| it.starts_with('/'));
+                    if !value.is_null() && !is_path {
                         *value = REDACTED.into();
                     }
                 } else {

@@ -59,5 +59,7 @@ pub fn config(parameters: &[(&str, &str)]) -> PostgresConfig {
         krbsrvname: None,
         use_slots: true,
         keepalive: Default::default(),
+        declared: Default::default(),
+        sizing: None,
     }
 }

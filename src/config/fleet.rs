@@ -14,7 +14,8 @@ use super::new_member::{HostSettings, NAME_RULE, is_name, new_member};
 use super::reader::{Findings, Section};
 use super::secret_files::{FileSetting, SecretReader};
 use super::{
-    BackupConfig, Dynamic, LocalConfig, PostgresConfig, difflib, duration, ignored, merge, overlay, parameters,
+    BackupConfig, Dynamic, LocalConfig, PostgresConfig, declared, difflib, duration, ignored, merge, overlay,
+    parameters,
 };
 use pgherd_cluster::fleet::{HostPhase, HostReport};
 
@@ -142,6 +143,11 @@ impl FleetConfig {
         if let Repository::S3(bucket) = &config.repository {
             files.extend(bucket.ca_file.iter().map(|path| named("backup.repository.ca_file", path, false)));
         }
+        for value in declared::password_paths(&mut member) {
+            let Some(path) = value.as_str().map(|path| directory.join(path).display().to_string()) else { continue };
+            files.push(named(declared::DECLARED, &path, true));
+            *value = path.into();
+        }
         Ok(Self { member, files, ..config })
     }
 
@@ -160,6 +166,13 @@ impl FleetConfig {
         let is_login = |name: &str| STORE_LOGIN.contains(&name.replace('-', "_").trim_end_matches("_file"));
         copied.retain(|name, _| !is_login(name));
         copied.extend(own.clone().into_iter().filter(|(name, _)| is_login(name)));
+    }
+
+    /// Puts this file's `postgresql.declared` into a configuration from the leader, which may have older user data.
+    pub fn use_own_declaration(&self, document: &mut Map<String, Value>) {
+        if let Some(own) = self.member.get("postgresql").and_then(|section| section.get("declared")) {
+            map_at(document, &["postgresql"]).insert("declared".to_owned(), own.clone());
+        }
     }
 
     /// What an agent would only warn of in the members' settings. `pgherd up` does not refuse that, because a later
@@ -359,6 +372,9 @@ mod tests {
             ("postgresql: {parameters: {work_memm: 8MB}}", "did you mean `work_mem`"),
             ("postgresql: {parameters_replica: {work_memm: 8MB}}", "work_memm"),
             ("bootstrap: {dcs: {postgresql: {parameters: {work_mem: 8 megs}}}}", "8 megs"),
+            ("postgresql: {declared: {roles: {app: {password: x}}}}", "password_file"),
+            ("postgresql: {declared: {roles: {replicator: {}}}}", "another name"),
+            ("bootstrap: {dcs: {postgresql: {memory: half}}}", "half"),
             ("log: {level: LOUD}", "LOUD"),
             ("consul: {host: a, tokn: b}", "tokn"),
             ("bootstrap: {dcs: {ttl: banana}}", "banana"),
@@ -407,6 +423,17 @@ mod tests {
             with_repository(&format!("{S3}, {own}")).unwrap().use_own_login(document.as_object_mut().unwrap());
             assert_eq!(document["backup"]["repository"], expected, "{own}");
         }
+    }
+
+    #[test]
+    fn a_machine_gets_the_declaration_and_the_password_files_of_its_own_user_data() {
+        let section = |path: &str| json!({"declared": {"roles": {"app": {"password_file": path}}}});
+        let more = format!("postgresql: {}\nbootstrap: {{dcs: {{postgresql: {}}}}}", section("a"), section("/b"));
+        let config = build(&format!("scope: demo\nfleet: {{size: 3}}\n{BACKUP}\n{more}")).unwrap();
+        assert_eq!(Vec::from_iter(config.files[1..].iter().map(|file| &*file.path)), ["/etc/pgherd/a", "/b"]);
+        let mut document = json!({"postgresql": {"declared": {"roles": {"old": {}}}}});
+        config.use_own_declaration(document.as_object_mut().unwrap());
+        assert_eq!((&document["postgresql"], config.mistakes()), (&section("/etc/pgherd/a"), None));
     }
 
     #[test]

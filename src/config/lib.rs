@@ -8,6 +8,7 @@ pub mod ciphers;
 pub mod citus;
 pub mod command_line;
 pub mod dcs;
+pub mod declared;
 pub mod difflib;
 pub mod duration;
 pub mod dynamic;
@@ -40,6 +41,7 @@ pub mod second_site;
 mod secret;
 pub mod secret_files;
 pub mod secret_settings;
+pub mod sizing;
 pub mod spilo;
 pub mod yaml;
 

@@ -51,6 +51,8 @@ pub struct LocalConfig {
     pub tags: Tags,
     /// `None`: the cluster has no groups.
     pub citus: Option<CitusConfig>,
+    /// The memory of the host or container in megabytes, which the agent adds. `None`: unknown.
+    pub host_memory: Option<u64>,
     /// The merged document.
     pub document: Map<String, Value>,
 }
@@ -327,6 +329,7 @@ impl LocalConfig {
             watchdog: WatchdogConfig::read(&top.section("watchdog")),
             tags: read_tags(&top.section("tags")),
             citus,
+            host_memory: None,
             document: document.clone(),
         };
         Ok((config, findings.into_vec()))

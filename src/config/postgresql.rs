@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 use std::time::Duration;
 
+use pgherd_cluster::declared::Declaration;
 use serde_json::{Map, Value, json};
 
 use pgherd_cluster::MemberName;
@@ -14,6 +15,7 @@ use super::address::{join_host_port, split_host_port};
 use super::backup::{BACKUP_METHOD, BackupConfig, shell_quote};
 use super::by_role::{self, SettingsRole};
 use super::citus::{CitusConfig, logins, set_parameters};
+use super::declared;
 use super::dynamic::{Dynamic, StandbyCluster, uses_slots};
 use super::finding::{ConfigError, Finding};
 use super::keepalive::Keepalive;
@@ -23,6 +25,7 @@ use super::parameters::{self, canonical_name, is_controlled, is_recovery_paramet
 use super::places::Places;
 use super::reader::{Findings, Section};
 use super::secret::Secret;
+use super::sizing::Sizing;
 pub use roles::RoleSettings;
 
 mod citus;
@@ -130,6 +133,10 @@ pub struct PostgresConfig {
     pub backup: Option<BackupConfig>,
     /// `None`: the cluster has no groups.
     pub citus: Option<CitusConfig>,
+    /// The roles, databases and extensions that the leader creates.
+    pub declared: Declaration,
+    /// What follows from `memory`; `parameters` contains it. `None`: it is not set.
+    pub sizing: Option<Sizing>,
 }
 
 /// Limits for data directories that are kept after a new clone has replaced them.
@@ -177,8 +184,17 @@ pub const LOCAL_ONLY: [&str; 7] =
     ["connect_address", "proxy_address", "listen", "config_dir", "data_dir", "pgpass", "authentication"];
 
 /// Mappings in the section that do not configure a replica creation method.
-const NOT_METHODS: [&str; 8] =
-    ["parameters", "authentication", "callbacks", "bin_name", "recovery_conf", "basebackup", "rewind", "pg_rewind"];
+const NOT_METHODS: [&str; 9] = [
+    "parameters",
+    "authentication",
+    "callbacks",
+    "bin_name",
+    "recovery_conf",
+    "basebackup",
+    "rewind",
+    "pg_rewind",
+    "declared",
+];
 
 impl PostgresConfig {
     /// The connection URL in the member's DCS key, without credentials.
@@ -267,6 +283,10 @@ impl PostgresConfig {
         for map in [shared_parameters, own_parameters] {
             add_parameters(&mut config.parameters, map, &section.section("parameters"));
         }
+        config.sizing = Sizing::read(&section, local.host_memory, &config.parameters);
+        config.parameters.extend(config.sizing.iter().flat_map(|sizing| sizing.parameters.clone()));
+        config.declared = config.read_declared(section.value("declared").unwrap_or(&Value::Null));
+        declared::findings(&config.declared).into_iter().for_each(|finding| findings.add(finding));
         config.roles = config.read_roles(&section, |config, key| {
             let of_role = section.section(key);
             let more = of_role.map().unwrap_or(&EMPTY);
@@ -293,7 +313,7 @@ impl PostgresConfig {
 
     /// The findings of [`Self::build`] about a dynamic configuration, as a member without settings of its own has them.
     pub fn check_shared(dynamic: &Map<String, Value>) -> Vec<Finding> {
-        let user = json!({"username": "u"});
+        let user = json!({"username": "pgherd"});
         let users = json!({"superuser": user, "replication": user});
         let postgresql = json!({"listen": "h", "data_dir": "/d", "authentication": users});
         let file = json!({"scope": "s", "name": "n", "restapi": {"listen": "h:1"}, "postgresql": postgresql});
@@ -334,11 +354,6 @@ impl PostgresConfig {
             Some(address) => address,
             None => join_host_port(local_host(&listen_addresses), port),
         };
-        let methods = section.map().into_iter().flatten().filter_map(|(name, value)| {
-            let method =
-                value.as_object().filter(|_| !NOT_METHODS.contains(&name.as_str()) && !by_role::is_of_role(name))?;
-            Some((name.clone(), method.clone()))
-        });
         Ok(Self {
             name: local.name.clone(),
             scope: local.scope.clone(),
@@ -372,7 +387,7 @@ impl PostgresConfig {
                 .or_else(|| section.texts("create_replica_method"))
                 .filter(|methods| !methods.is_empty())
                 .unwrap_or_else(|| vec!["basebackup".to_owned()]),
-            methods: methods.collect(),
+            methods: methods(section),
             basebackup: section.value("basebackup").cloned().unwrap_or_default(),
             rewind_options: section.value("rewind").cloned().unwrap_or_default(),
             callbacks: section.text_map("callbacks"),
@@ -393,7 +408,17 @@ impl PostgresConfig {
             keepalive: Keepalive::default(),
             backup: local.backup.clone(),
             citus: local.citus.clone(),
+            declared: Declaration::default(),
+            sizing: None,
         })
+    }
+
+    fn read_declared(&self, value: &Value) -> Declaration {
+        let users = self.rewind.iter().chain([&self.superuser, &self.replication]);
+        match self.citus {
+            Some(_) => declared::read_with_citus(value),
+            None => declared::read(value, &Vec::from_iter(users.filter_map(|user| user.username.as_deref()))),
+        }
     }
 
     /// Gives the settings of this member precedence over parameters that name the same files.
@@ -444,6 +469,13 @@ impl Credentials {
         }
         credentials
     }
+}
+
+/// The settings of custom replica creation methods, by name.
+fn methods(section: &Section<'_>) -> BTreeMap<String, Map<String, Value>> {
+    let is_method = |name: &str| !NOT_METHODS.contains(&name) && !by_role::is_of_role(name);
+    let all = section.map().into_iter().flatten().filter(|(name, _)| is_method(name));
+    all.filter_map(|(name, value)| Some((name.clone(), value.as_object()?.clone()))).collect()
 }
 
 /// The lines of a file. `None`: there are none, so the agent does not manage it.

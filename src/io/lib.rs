@@ -1,12 +1,14 @@
 //! System services that several layers use: clocks, files, random text, secrets, terminals, TLS.
 
 pub mod alarm;
+mod cgroup;
 pub mod child;
 pub mod clock;
 pub mod distribution;
 pub mod failure;
 pub mod files;
 pub mod interfaces;
+pub mod memory;
 pub mod priority;
 pub mod random;
 pub mod reach;

@@ -3,6 +3,18 @@
 use std::fs;
 use std::path::Path;
 
+use super::cgroup::{GroupLimit, MOUNT, OWN_GROUPS};
+
+/// In thousandths of a core. Without a limit, the quota is `max` or -1.
+const QUOTA: GroupLimit = GroupLimit {
+    controller: "cpu",
+    files: [&["cpu.cfs_quota_us", "cpu.cfs_period_us"], &["cpu.max"]],
+    parse: |text| {
+        let mut numbers = text.split_whitespace().map(|word| word.parse::<u64>().ok());
+        numbers.next()??.saturating_mul(1_000).checked_div(numbers.next()??)
+    },
+};
+
 /// Gives the calling thread the highest priority. That needs `CAP_SYS_NICE`, or `LimitNICE=-20` in the agent's systemd
 /// unit; otherwise nothing changes.
 pub fn raise() {
@@ -19,31 +31,7 @@ pub fn raise_unless_limited() {
 
 /// The CPU limit of this process, in thousandths of a core.
 pub fn cpu_limit() -> Option<u64> {
-    lowest_quota(&fs::read_to_string("/proc/self/cgroup").ok()?, Path::new("/sys/fs/cgroup"))
-}
-
-/// The lowest quota of the control groups in `/proc/self/cgroup` and those above them. A container may see its own
-/// group at the root of the mount.
-fn lowest_quota(groups: &str, mount: &Path) -> Option<u64> {
-    let of_line = |line: &str| {
-        let (controllers, group) = line.split_once(':')?.1.split_once(':')?;
-        let (mount, files) = match controllers {
-            "" => (mount.to_owned(), ["cpu.max"].as_slice()),
-            _ if controllers.split(',').any(|name| name == "cpu") => {
-                (mount.join("cpu"), ["cpu.cfs_quota_us", "cpu.cfs_period_us"].as_slice())
-            }
-            _ => return None,
-        };
-        let quota = |group: &Path| {
-            let read = |file: &&str| fs::read_to_string(mount.join(group).join(file)).ok();
-            let text = files.iter().map(read).collect::<Option<String>>()?;
-            // Without a limit, the quota is `max` or -1.
-            let mut numbers = text.split_whitespace().map(|word| word.parse::<u64>().ok());
-            numbers.next()??.saturating_mul(1_000).checked_div(numbers.next()??)
-        };
-        Path::new(group.trim_start_matches('/')).ancestors().filter_map(quota).min()
-    };
-    groups.lines().filter_map(of_line).min()
+    QUOTA.lowest(&fs::read_to_string(OWN_GROUPS).ok()?, Path::new(MOUNT))
 }
 
 #[cfg(test)]
@@ -74,8 +62,8 @@ mod tests {
             ("2:memory:/\n1:cpu,cpuacct:/a/unseen\n0::/", Some(1_500)),
             ("2:cpuset:/a\n1:cpu:/b", None),
         ] {
-            assert_eq!(lowest_quota(groups, mount.path()), expected, "{groups}");
+            assert_eq!(QUOTA.lowest(groups, mount.path()), expected, "{groups}");
         }
-        assert_eq!(lowest_quota("0::/", &mount.path().join("db")), Some(2_000), "in a container");
+        assert_eq!(QUOTA.lowest("0::/", &mount.path().join("db")), Some(2_000), "in a container");
     }
 }

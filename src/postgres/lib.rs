@@ -11,6 +11,7 @@ pub mod conf;
 mod configured;
 pub mod create;
 pub mod data;
+pub mod declared;
 pub mod installation;
 pub mod processes;
 pub mod program_parameters;

@@ -306,6 +306,10 @@ pub(super) async fn write(
         Some(server) => inherit(&mut document, &server.take_over(&places.config.join(secrets))?),
         None => adapt_new_server(&mut document, args),
     }
+    // Under `--dir`, the host has other work. Restored data bring their own settings.
+    if is_new && !args.restore && places.dir.is_none() && places.members().is_empty() {
+        map_at(&mut document, &["bootstrap", "dcs", "postgresql"]).insert("memory".to_owned(), "100%".into());
+    }
     // An existing server keeps its `wal_level`.
     let level = document["bootstrap"]["dcs"]["postgresql"]["parameters"]["wal_level"].as_str();
     if is_new || level == Some("logical") {

@@ -240,6 +240,10 @@ impl Joining<'_> {
         let mut document = moved(&answer, places);
         if let Some(fleet) = fleet {
             fleet.use_own_login(&mut document);
+            fleet.use_own_declaration(&mut document);
+        }
+        if places.dir.is_none() && !places.members().is_empty() {
+            say("This host has another member: give each a share of postgresql.memory in its file");
         }
         merge::patch(&mut document, &host.member(&args.host, places, &data_dir, &programs).settings());
         if args.restore {

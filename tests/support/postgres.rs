@@ -32,6 +32,8 @@ pub(crate) fn config(name: &str, root: &Path, password: &str) -> PostgresConfig 
     PostgresConfig {
         backup: None,
         citus: None,
+        declared: Default::default(),
+        sizing: None,
         name: name.into(),
         scope: "demo".to_owned(),
         listen_addresses: "127.0.0.1".to_owned(),

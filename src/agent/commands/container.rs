@@ -21,7 +21,7 @@ use tracing::{info, warn};
 use pgherd_config::overlay::EnvVars;
 use pgherd_config::spilo::{self, ContainerFacts, SpiloConfig, VERSIONED};
 use pgherd_config::{LocalConfig, pg_environment, yaml};
-use pgherd_io::files;
+use pgherd_io::{files, memory};
 use pgherd_postgres::client::libpq;
 use pgherd_postgres::version;
 
@@ -54,9 +54,6 @@ const EXTRA_USERS: &str = "/var/lib/extrausers/passwd";
 /// Where the packages of PostgreSQL expect the server's socket.
 const SOCKET_DIR: &str = "/run/postgresql";
 
-/// Memory limits of the container, for both versions of cgroups.
-const MEMORY_LIMITS: [&str; 2] = ["/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes"];
-
 /// The size of `/dev/shm` in a container if none is configured, in bytes.
 const DEFAULT_SHARED_MEMORY: u64 = 64 << 20;
 
@@ -72,7 +69,7 @@ pub struct ContainerError(String);
 pub fn configuration() -> SpiloConfig {
     spilo::translate(
         &environment(),
-        &ContainerFacts { host: this_host(), memory: memory(), user: libpq::os_user_name() },
+        &ContainerFacts { host: this_host(), memory: memory::megabytes(), user: libpq::os_user_name() },
     )
 }
 
@@ -281,19 +278,6 @@ fn choose_programs(data_dir: &Path, wanted: Option<&str>, root: &Path) -> Result
     Err(format!("{place} needs PostgreSQL {needed}, but {} does not exist; use an image with it", directory.display()))
 }
 
-/// The memory that this container may use, in MB.
-fn memory() -> Option<u64> {
-    let limits = MEMORY_LIMITS.iter().filter_map(|path| fs::read_to_string(path).ok()?.trim().parse::<u64>().ok());
-    let physical = fs::read_to_string("/proc/meminfo").ok().as_deref().and_then(physical_memory);
-    limits.chain(physical).min().map(|bytes| bytes >> 20)
-}
-
-/// The physical memory in bytes, from the text of `/proc/meminfo`.
-fn physical_memory(text: &str) -> Option<u64> {
-    let kilobytes = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?.trim().strip_suffix("kB")?;
-    kilobytes.trim().parse::<u64>().ok()?.checked_mul(1024)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -360,12 +344,5 @@ mod tests {
         }
         assert_eq!(with_first(Path::new("/b"), "/usr/bin:/bin"), "/b:/usr/bin:/bin");
         assert_eq!(with_first(Path::new("/b"), ""), "/b");
-    }
-
-    #[test]
-    fn physical_memory_is_read() {
-        assert_eq!(physical_memory("MemTotal:       16384 kB\nMemFree: 1 kB\n"), Some(16 << 20));
-        assert_eq!(physical_memory("nothing"), None);
-        assert!(memory().is_some_and(|megabytes| megabytes > 0));
     }
 }

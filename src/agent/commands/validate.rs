@@ -6,17 +6,20 @@ use std::path::Path;
 use serde_json::Value;
 
 use pgherd_config::by_role::pending_after_role_change;
+use pgherd_config::declared::DECLARED;
 use pgherd_config::generate::FILL_IN;
 use pgherd_config::overlay::MergedConfig;
 use pgherd_config::pg_environment;
 use pgherd_config::recommended;
 use pgherd_config::schema::{self, SchemaProblem, Strictness};
 use pgherd_config::secret_files::{is_in_unknown_directory, outside_of_unit};
+use pgherd_config::sizing::MEMORY;
 use pgherd_config::{Dynamic, Finding, LocalConfig, Origins, PostgresConfig, Severity, ignored, parameters, yaml};
 use pgherd_dcs as dcs;
 use pgherd_io::secret_file;
 use pgherd_postgres::client::libpq;
 use pgherd_postgres::create::option_check;
+use pgherd_postgres::declared::read_password;
 use pgherd_postgres::installation::Installation;
 
 use super::cli::Cli;
@@ -164,7 +167,7 @@ pub(crate) struct AgentFindings {
     /// The settings of its server, as far as they can be used.
     pub(crate) postgres: Option<PostgresConfig>,
     pub(crate) warnings: Vec<Finding>,
-    /// Reasons why the agent would not start.
+    /// Reasons why the agent would not start, or would ignore `declared` or `memory`.
     pub(crate) errors: Vec<Finding>,
 }
 
@@ -211,6 +214,12 @@ fn check_local(
     for finding in option_check::findings(local.bootstrap.as_ref(), &config) {
         if finding.severity == Severity::Error { &mut fatal } else { &mut more }.push(finding);
     }
+    fatal.extend(more.extract_if(.., |finding| finding.path.starts_with(DECLARED) || finding.path == MEMORY));
+    for (role, path) in config.declared.password_files().filter(|_| has_files) {
+        let setting = format!("{DECLARED}.roles.{role}.password_file");
+        let problem = read_password(Path::new(path)).map_or_else(|why| Some(format!("it {why}")), |file| file.warning);
+        more.extend(problem.map(|why| Finding::warning(&setting, format!("{setting}: {path}: {why}"))));
+    }
     more.extend(wrong_parameters(local, has_files.then_some(&config)));
     more.extend(missing_paths(local, &config).into_iter().filter(|_| has_files));
     // The other warnings are about certificates and keys that are missing.
@@ -255,6 +264,31 @@ fn missing_paths(local: &LocalConfig, config: &PostgresConfig) -> Vec<Finding> {
 mod tests {
     use super::*;
     use pgherd_config::overlay;
+
+    #[test]
+    fn a_wrong_declaration_is_an_error_and_a_wrong_password_file_a_warning() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let role = format!("declared: {{roles: {{app: {{password_file: {}}}}}}}", file.path().display());
+        for (setting, content, expected) in [
+            (role.as_str(), "a b\r\n", (0, 0)),
+            (&role, "", (0, 1)),
+            (&role, "a \n", (0, 1)),
+            (&role, "\u{feff}a\n", (0, 1)),
+            ("declared: {roles: {app: {password: a}}}", "", (1, 0)),
+            ("memory: 100%", "", (0, 0)),
+            ("memory: half", "", (1, 0)),
+        ] {
+            std::fs::write(file.path(), content).unwrap();
+            let text = format!(
+                "scope: demo\nname: a\nrestapi: {{listen: '127.0.0.1:1'}}\netcd3: {{host: '127.0.0.1:3'}}\n\
+                 postgresql: {{listen: '127.0.0.1:2', data_dir: /data, {setting}}}"
+            );
+            let merged = overlay::assemble(&[("node.yml".to_owned(), text)], &BTreeMap::new()).unwrap();
+            let found = read_as_agent(merged.document, &merged.origins, true);
+            let warnings = found.warnings.iter().filter(|it| it.path.starts_with(DECLARED) || it.path == MEMORY);
+            assert_eq!((found.errors.len(), warnings.count()), expected, "{setting}, {content:?}");
+        }
+    }
 
     #[test]
     fn a_secret_that_only_the_unit_can_read_is_no_error() {

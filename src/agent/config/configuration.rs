@@ -28,7 +28,7 @@ use pgherd_config::secret_files::FileSetting;
 use pgherd_config::secret_settings::has_secret;
 use pgherd_config::{DcsConfig, Dynamic, Finding, LocalConfig, Origins, PostgresConfig, Severity, ignored, yaml};
 use pgherd_ha::{NodeConfig, PastPromises};
-use pgherd_io::files;
+use pgherd_io::{files, memory};
 use pgherd_postgres::client::libpq;
 
 use super::named_files::{FileVersions, NamedFiles, SecretScope};
@@ -121,6 +121,11 @@ impl ConfigFiles {
         let document = self.merged.lock().document.clone();
         let files = self.named_files.lock();
         (document, files.settings.clone())
+    }
+
+    /// The password files of the declared roles.
+    pub(crate) fn declared_files(&self) -> Vec<PathBuf> {
+        self.postgres.lock().iter().flat_map(|it| it.declared.password_files()).map(|(_, path)| path.into()).collect()
     }
 
     /// Whether the REST API's previous password still counts for some minutes. It does if that of this setting comes
@@ -305,7 +310,7 @@ impl LoadedConfig {
         if scope == SecretScope::Agent {
             local.check_rest_login().map_err(|error| chain(&error.located(&origins)))?;
         }
-        Ok(Self { local, findings, origins, files })
+        Ok(Self { local: LocalConfig { host_memory: memory::megabytes(), ..local }, findings, origins, files })
     }
 }
 
@@ -361,6 +366,11 @@ impl ConfigFiles {
                 let is_local = |finding: &Finding| contains_setting(&local.document, &finding.path);
                 let located = |f: Finding| if is_local(&f) { f.located(&origins) } else { f };
                 warnings.extend(findings.into_iter().map(|finding| located(finding).to_string()));
+                match &config.sizing {
+                    Some(sizing) if !sizing.is_usable() => warnings.push(sizing.to_string()),
+                    Some(sizing) if last.as_ref().is_none_or(|last| last.sizing != config.sizing) => info!("{sizing}"),
+                    Some(_) | None => {}
+                }
                 let config = Arc::new(config);
                 *last = Some(Arc::clone(&config));
                 Some(config)

@@ -168,8 +168,13 @@ impl EventLog {
 
     /// Records a request that this member has accepted.
     pub(crate) fn access(&self, text: &str) {
+        self.own(EventKind::Access, text);
+    }
+
+    /// Records something that this member has done.
+    pub(crate) fn own(&self, kind: EventKind, text: &str) {
         let mut state = self.0.lock();
-        let event = Event::new(SystemClock.now_ms(), EventKind::Access, Some(&state.member), text);
+        let event = Event::new(SystemClock.now_ms(), kind, Some(&state.member), text);
         state.add(&event);
     }
 

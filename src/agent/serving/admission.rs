@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,6 +34,7 @@ use pgherd_io::spawn;
 use pgherd_io::tls::authority::Subject;
 use pgherd_io::tls::host_files::{CA, CROSS, HostFiles};
 use pgherd_io::{files, random};
+use pgherd_postgres::declared::read_password;
 
 use super::rest_backend::AgentNode;
 use crate::config::configuration::ConfigFiles;
@@ -403,6 +404,9 @@ fn collect(config: &ConfigFiles) -> Result<(JoinAnswer, ServerList), String> {
     );
     let cross = local.ctl.cacert.as_ref().map(|ca| HostFiles::beside(Path::new(ca)).path(CROSS));
     paths.extend(cross.filter(|path| path.exists()));
+    // A host can join without these.
+    let is_plain = |path: &Path| !path.components().any(|part| part == Component::ParentDir);
+    paths.extend(config.declared_files().into_iter().filter(|path| is_plain(path) && read_password(path).is_ok()));
     paths.sort_unstable();
     paths.dedup();
     let (mut inside, mut other_files) = (Vec::new(), Vec::new());

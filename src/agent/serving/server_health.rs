@@ -10,11 +10,13 @@ use std::time::{Duration, SystemTime};
 
 use serde_json::{Map, Value};
 use tokio::runtime::Handle;
-use tokio::sync::{Mutex, Semaphore};
+use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 use super::collations::IndexCollations;
+use crate::shared_state::SharedState;
 use pgherd_api::server_health::{ServerHealth, SettingOverride, WalSlot};
+use pgherd_cluster::declared::{DeclaredObstacle, DeclaredReport};
 use pgherd_config::by_role::SettingsRole;
 use pgherd_config::parameters::is_controlled;
 use pgherd_config::postgresql::LOCAL_ONLY;
@@ -22,10 +24,10 @@ use pgherd_config::{LocalConfig, PostgresConfig};
 use pgherd_io::clock::{Clock, SystemClock};
 use pgherd_io::files::free_bytes;
 use pgherd_io::spawn;
-use pgherd_postgres::client::connection::CONNECT_LIMIT;
+use pgherd_postgres::client::connection::{CONNECT_LIMIT, PgSession};
 use pgherd_postgres::client::query;
 use pgherd_postgres::staging::major_upgrade;
-use pgherd_postgres::{Server, version};
+use pgherd_postgres::{Server, declared, version};
 
 /// How long the disk may take.
 const DISK_TIMEOUT: Duration = Duration::from_secs(1);
@@ -42,14 +44,16 @@ const TIMELINE_DIGITS: usize = 8;
 /// Reads the state of one server.
 pub(crate) struct ServerHealthReader {
     server: Arc<Server>,
+    shared: Arc<SharedState>,
     /// One permit: held while there is a connection, and until the disk has answered.
     reading: Arc<Semaphore>,
     collations: Mutex<IndexCollations>,
 }
 
 impl ServerHealthReader {
-    pub(crate) fn new(server: Arc<Server>) -> Self {
-        Self { server, reading: Arc::new(Semaphore::new(1)), collations: Mutex::default() }
+    pub(crate) fn new(server: &Arc<Server>, shared: &Arc<SharedState>) -> Self {
+        let (server, shared) = (Arc::clone(server), Arc::clone(shared));
+        Self { server, shared, reading: Arc::new(Semaphore::new(1)), collations: Mutex::default() }
     }
 
     /// The size of all databases in bytes, and their locales; `None`: unknown.
@@ -63,6 +67,25 @@ impl ServerHealthReader {
         let config = self.server.installation().config();
         let others = config.rewind.iter().chain([&config.replication]).filter_map(|user| user.username.clone());
         others.chain([self.server.installation().superuser_params().user()]).collect()
+    }
+
+    /// Ends the session. The permit is held until the password files are read.
+    async fn declared(&self, session: PgSession, permit: Arc<OwnedSemaphorePermit>) -> Option<DeclaredReport> {
+        let declaration = Some(self.server.installation().config().declared.clone()).filter(|it| !it.is_empty())?;
+        let wanted = declaration.clone();
+        let inspected = spawn::task(async move {
+            let _permit = permit;
+            declared::inspect(&session, wanted).await
+        });
+        let mut obstacles = self.shared.read(|state| state.declared_obstacles.clone());
+        let error = match timeout(DISK_TIMEOUT, inspected).await {
+            Ok(Ok(Ok((report, _)))) => return Some(DeclaredReport { obstacles, ..report }),
+            Ok(Ok(Err(error))) => error.to_string(),
+            Ok(Err(_)) | Err(_) => format!("that takes more than {DISK_TIMEOUT:?}"),
+        };
+        obstacles
+            .push(DeclaredObstacle::Failed { action: "check its password files and extensions".to_owned(), error });
+        Some(DeclaredReport { declaration, obstacles, ..DeclaredReport::default() })
     }
 
     /// The error says why the state is not known.
@@ -79,12 +102,21 @@ impl ServerHealthReader {
         let (loaded, rejected) = query::file_parameters(&session).await.unwrap_or_default();
         let barred_roles = query::barred_roles(&session, &self.roles()).await.unwrap_or_default();
         let databases = query::open_databases(&session).await.unwrap_or_default();
-        drop(session);
         let mut health: ServerHealth = serde_json::from_value(health).map_err(|error| error.to_string())?;
+        health.declared = self.declared(session, Arc::clone(&permit)).await;
         (health.trusting_rules, health.barred_roles) = (trusting_rules, barred_roles);
         (health.access_digest, health.access_errors) = (access_digest, access_errors.unwrap_or_default());
         (health.loaded_parameters, health.rejected_parameters) = (loaded, rejected);
         leave_out_roles(&mut health.settings, &self.server.installation().config());
+        if let Some(sizing) = &self.server.installation().config().sizing {
+            let is_overridden = |name: &str| {
+                overridden
+                    .iter()
+                    .any(|[other, _, removal]| other.eq_ignore_ascii_case(name) && removal.starts_with("ALTER SYSTEM"))
+            };
+            health.settings.retain(|name, _| !sizing.parameters.contains_key(name) || is_overridden(name));
+            health.memory_budget = sizing.budget;
+        }
         let of_server = |[name, origin, removal]: [String; 3]| SettingOverride {
             setting: format!("postgresql.parameters.{}", name.to_lowercase()),
             origin,

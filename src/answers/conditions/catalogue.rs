@@ -4,8 +4,8 @@ use super::facts::Facts;
 use super::found::Found;
 use super::kind::Kind;
 use super::{
-    access, addresses, backups, citus, clients, commits, contact, damage, dcs, disk, failover, leader, logical,
-    maintenance, members, poolers, quorum, rejoining, replication, settings, two_sites, writes,
+    access, addresses, backups, citus, clients, commits, contact, damage, dcs, declared, disk, failover, leader,
+    logical, maintenance, members, poolers, quorum, rejoining, replication, settings, two_sites, writes,
 };
 
 type Find = fn(&Facts<'_>, &mut Found);
@@ -30,6 +30,7 @@ const FILES: &[(&[&Kind], Find)] = &[
     (settings::KINDS, settings::find),
     (damage::KINDS, damage::find),
     (clients::KINDS, clients::find),
+    (declared::KINDS, declared::find),
     (maintenance::KINDS, maintenance::find),
     (failover::KINDS, failover::find),
     (access::KINDS, access::find),

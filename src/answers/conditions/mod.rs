@@ -15,6 +15,7 @@ pub mod commits;
 pub mod contact;
 pub mod damage;
 pub mod dcs;
+pub mod declared;
 pub mod disk;
 pub mod failover;
 pub mod leader;

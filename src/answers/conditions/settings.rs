@@ -28,6 +28,8 @@ kinds! {
     SETTINGS_DIFFER = Kind::notice("settings").metric(false);
     /// `default_transaction_read_only` would be on if this member were to lead.
     READ_ONLY_AFTER_FAILOVER = Kind::risk("settings").metric(true);
+    /// A member that may lead has less than three quarters of the leader's `postgresql.memory`.
+    CANDIDATE_SMALLER = Kind::risk("settings");
     /// A member ignores the settings of its role, or would need a restart for them.
     ROLE_SETTINGS_UNUSED = Kind::risk("roles");
     /// The members run different versions of PostgreSQL, or of one agent.
@@ -45,6 +47,7 @@ pub(super) fn find(facts: &Facts<'_>, found: &mut Found) {
     read_only(facts, found);
     clocks(facts, found);
     let Some(survey) = facts.survey else { return };
+    memory(facts, survey, found);
     roles(facts, survey, found);
     versions(facts, survey, found);
     let Some(reports) = facts.servers else { return };
@@ -157,6 +160,20 @@ fn clocks(facts: &Facts<'_>, found: &mut Found) {
         found
             .raise(CLOCKS_DIFFER, text)
             .say("synchronise the clocks (NTP): schedules and the times in `history` depend on them");
+    }
+}
+
+fn memory(facts: &Facts<'_>, survey: &Survey, found: &mut Found) {
+    let budget = |member: &str| facts.health(member)?.memory_budget;
+    let Some(of_leader) = facts.leader().and_then(budget) else { return };
+    for name in survey.view.members.iter().filter(|it| !it.tags().nofailover()).map(|it| it.name.as_str()) {
+        if let Some(own) = budget(name).filter(|own| *own < of_leader - of_leader / 4) {
+            let text = format!("{name} would lead with {own} MB of memory, and the leader has {of_leader} MB");
+            found
+                .raise(CANDIDATE_SMALLER, text)
+                .on(name)
+                .say(format!("give {name} more memory, or the tag nofailover"));
+        }
     }
 }
 

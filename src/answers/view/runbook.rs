@@ -48,7 +48,7 @@ const TOPICS: [(Runbook, &str); 15] = [
     (
         Runbook::Settings,
         "restart settings access passwords timing failsafe slots rewind hints consumers poolers versions upgrade clock \
-         scheduled roles logical",
+         scheduled roles logical declared",
     ),
 ];
 

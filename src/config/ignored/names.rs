@@ -43,7 +43,7 @@ const POSTGRESQL: &str = "backup basebackup before_stop bin_dir bin_name callbac
     pg_hba_replica pg_hba_standby_leader pg_hosts pg_hosts_primary pg_hosts_replica pg_hosts_standby_leader pg_ident \
     pg_ident_primary pg_ident_replica pg_ident_standby_leader pre_promote recovery_conf \
     remove_data_directory_on_diverged_timelines remove_data_directory_on_rewind_failure rewind use_pg_rewind use_slots \
-    use_unix_socket use_unix_socket_repl";
+    use_unix_socket use_unix_socket_repl declared memory";
 
 /// Where early versions of Patroni had the member's name and the users.
 const OLD_LAYOUT: [&str; 4] = ["name", "pg_rewind", "replication", "superuser"];

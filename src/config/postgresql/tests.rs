@@ -314,3 +314,47 @@ fn standby_slots_are_managed_only_beside_synchronous_standbys_with_slots() {
         assert_eq!(build("{x: y}", dynamic).0.manages_standby_slots, is_managed, "{more}");
     }
 }
+
+/// The settings of a member with this memory, and these two sections `postgresql`.
+fn on_host(host_memory: Option<u64>, shared: &str, own: &str) -> (PostgresConfig, Vec<Finding>) {
+    let section = |text: &str| crate::yaml::read(&format!("postgresql: {{{text}}}")).unwrap();
+    let mut local = LocalConfig { host_memory, ..local("{}") };
+    crate::merge::patch(&mut local.document, section(own).as_object().unwrap());
+    PostgresConfig::build(&local, section(shared).as_object().unwrap()).unwrap()
+}
+
+#[test]
+fn sizes_follow_the_memory_and_give_way_to_every_parameter() {
+    for (host, shared, own, expected) in [
+        (Some(16_384), "", "", ""),
+        (Some(1_024), "memory: 100%", "", "256 768 64 4"),
+        (Some(16_384), "memory: 100%", "", "4096 12288 1024 10"),
+        (Some(262_144), "memory: 100%", "", "65536 196608 1024 64"),
+        (Some(2_048), "memory: 100%", "memory: 50 %", "256 768 64 4"),
+        (Some(16_384), "memory: 1GB", "", "256 768 64 4"),
+        (Some(1_024), "memory: 8GB", "", "256 768 64 4"),
+        (Some(256), "memory: 100%", "", "64 192 16 4"),
+        (Some(255), "memory: 100%", "", ""),
+        (None, "memory: 8GB", "", ""),
+        (Some(16_384), "memory: 100%, parameters: {max_connections: 200}", "", "4096 12288 1024 5"),
+        (Some(1_024), "memory: 100%, parameters: {Work_Mem: 9MB}", "parameters: {shared_buffers: 8MB}", "8 768 64 9"),
+        (Some(1_024), "memory: 100%, parameters_replica: {work_mem: 9MB}", "", "256 768 64 9"),
+    ] {
+        let parameters = on_host(host, shared, own).0.in_role(SettingsRole::Replica).parameters;
+        let names = ["shared_buffers", "effective_cache_size", "maintenance_work_mem", "work_mem"];
+        let found = names.iter().flat_map(|name| parameters.iter().filter(|(it, _)| it.eq_ignore_ascii_case(name)));
+        let sizes = Vec::from_iter(found.map(|(_, size)| size.trim_end_matches("MB")));
+        assert_eq!(sizes.join(" "), expected, "{host:?}, {shared}, {own}");
+    }
+    for wrong in ["0%", "101%", "0.5", "4096", "255MB", "-1GB", "8Gi", "auto", "true", "[1GB]"] {
+        let (config, findings) = on_host(Some(16_384), &format!("memory: {wrong}"), "");
+        assert!(config.sizing.is_none() && findings.iter().any(|it| it.path == crate::sizing::MEMORY), "{wrong}");
+    }
+}
+
+#[test]
+fn a_members_declaration_replaces_the_shared_one() {
+    let config = on_host(None, "declared: {roles: {a: {}}}", "declared: {databases: {b: {}}}").0;
+    assert_eq!((config.declared.roles.len(), config.declared.databases.len()), (0, 1));
+    assert!(!config.methods.contains_key("declared"));
+}

@@ -11,8 +11,8 @@ use crate::output::pager;
 use crate::output::report::report;
 use crate::plan::commits::Intent;
 use crate::plan::configuration::{
-    archiving_elsewhere, effects, missing_setting, rejected_by_patroni, risks, unusable_settings, with_setting,
-    with_setting_in_any_case,
+    archiving_elsewhere, effects, missing_setting, refused_declarations, rejected_by_patroni, risks, unusable_settings,
+    with_setting, with_setting_in_any_case,
 };
 use crate::plan::overrides;
 use crate::ui::questions::EditedAnswer;
@@ -220,6 +220,11 @@ impl Editing<'_> {
     /// Refuses what cannot be stored, not even with `--force`.
     fn check(&self, before: &Value, after: &Value) -> Result<(), CtlError> {
         check_document(before.as_object(), document(after)?)?;
+        let refused = refused_declarations(before, after);
+        if !refused.is_empty() {
+            let error = CtlError::new("the members would refuse the declaration");
+            return Err(error.because(refused.join("; ")).next("correct these entries"));
+        }
         let rejected = rejected_by_patroni(before, after);
         if self.limits == TimingLimits::Pgherd || rejected.is_empty() {
             return Ok(());

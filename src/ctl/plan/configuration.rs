@@ -5,8 +5,10 @@ use serde_json::{Map, Value};
 use pgherd_cluster::config_change;
 use pgherd_cluster::tags::{as_boolish, is_truthy};
 use pgherd_config::by_role::{PARAMETERS, SettingsRole, pending_after_role_change, split_parameter, with_variants};
+use pgherd_config::declared;
 use pgherd_config::difflib::close_match;
 use pgherd_config::parameters::{self, ParameterEffect, skips_standbys};
+use pgherd_config::sizing::MEMORY;
 use pgherd_config::{Dynamic, Finding, PostgresConfig, TimingLimits, access_rules, ignored, places};
 
 /// Sets the value at a path such as `postgresql.parameters.work_mem`. Null removes the value, and also the objects that
@@ -72,6 +74,12 @@ pub(crate) fn rejected_by_patroni(before: &Value, after: &Value) -> Vec<String> 
     found(after).into_iter().filter(|message| !old.contains(message)).collect()
 }
 
+/// The new mistakes in `postgresql.declared`, as messages. They are never stored, because one may be a password.
+pub(crate) fn refused_declarations(before: &Value, after: &Value) -> Vec<String> {
+    let [old, new] = [before, after].map(|it| declared::findings(&declared::read(&it["postgresql"]["declared"], &[])));
+    new.into_iter().filter(|finding| !old.contains(finding)).map(|finding| finding.message).collect()
+}
+
 /// New values that the members would ignore, reject or adjust.
 pub(crate) fn unusable_settings(before: &Value, after: &Value, limits: TimingLimits) -> Vec<Finding> {
     let is_synchronous = after.as_object().is_some_and(|document| Dynamic::from_document(document).0.is_synchronous());
@@ -126,7 +134,8 @@ pub(crate) fn effects(cluster: &str, before: &Value, after: &Value, unusable: &[
     });
     let after = &Value::Object(usable);
     let others = config_change::changes(&without_parameters(before), &without_parameters(after));
-    at_once.extend(others.iter().map(|change| change.name()));
+    at_once.extend(others.iter().map(|change| change.name()).filter(|name| name != MEMORY));
+    restart.extend((before["postgresql"]["memory"] != after["postgresql"]["memory"]).then(|| MEMORY.to_owned()));
     let changes = with_variants(PARAMETERS).flat_map(|key| {
         let changes = config_change::changes(&postgres_parameters(before, &key), &postgres_parameters(after, &key));
         changes.into_iter().map(move |change| (key.clone(), change.name()))

@@ -1,4 +1,4 @@
-//! The passwords of the agents' own users in a server.
+//! The passwords of roles in a server.
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD as BASE64;
@@ -11,6 +11,9 @@ use crate::PgError;
 use pgherd_config::Secret;
 
 const WHAT: &str = "statement about users";
+
+/// A role may store a verifier with any number of iterations for itself. This many take some tens of milliseconds.
+const MAX_ITERATIONS: u32 = 100_000;
 
 /// A role, and what `pg_authid` stores for its password.
 pub type Verifier<'a> = (&'a str, &'a Secret);
@@ -73,6 +76,31 @@ pub async fn is_stored(client: &Client, role: &str, password: &Secret) -> Result
     Ok(stored(client, role).await?.zip(password).and_then(|(verifier, password)| verifies(&verifier, password)))
 }
 
+/// The password in the form in which the server stores it, by its own `password_encryption`.
+pub(crate) async fn verifier(client: &Client, name: &str, password: &str) -> Result<String, PgError> {
+    let is_md5 = password.len() == 35 && password.starts_with("md5");
+    if is_md5 || password.starts_with("SCRAM-SHA-256$") {
+        return Ok(password.to_owned());
+    }
+    let row = in_time(WHAT, client.query_one("SELECT pg_catalog.current_setting('password_encryption')", &[])).await?;
+    let method: String = row.get(0);
+    Ok(match method.as_str() {
+        "scram-sha-256" => postgres_protocol::password::scram_sha_256(password.as_bytes()),
+        _ => postgres_protocol::password::md5(password.as_bytes(), name),
+    })
+}
+
+/// Whether `stored` is a verifier of this role's password, which may be a verifier itself. One that is too costly to
+/// check is not.
+pub(crate) fn fits(stored: &str, role: &str, password: &str) -> bool {
+    let iterations = stored.split(['$', ':']).nth(1).and_then(|text| text.parse::<u32>().ok());
+    // Like PostgreSQL, use the password as it is if it cannot be normalised.
+    let normal = stringprep::saslprep(password).unwrap_or(password.into());
+    stored == password
+        || stored == postgres_protocol::password::md5(password.as_bytes(), role)
+        || (iterations <= Some(MAX_ITERATIONS) && verifies(stored, &normal) == Some(true))
+}
+
 /// A verifier is `SCRAM-SHA-256$ITERATIONS:SALT$STORED_KEY:SERVER_KEY`; see RFC 5802 and 5803.
 fn verifies(verifier: &str, password: &str) -> Option<bool> {
     let ["SCRAM-SHA-256", iterations, salt, _, server_key] = Vec::from_iter(verifier.split(['$', ':']))[..] else {
@@ -99,4 +127,22 @@ pub async fn end_other_sessions(
                  AND pg_catalog.replace(pg_catalog.host(client_addr), '::ffff:', '') <> ALL ($2)";
     let rows = in_time(WHAT, client.query(query, &[&roles, &addresses, &certified])).await?;
     Ok(rows.iter().map(|row| row.get(0)).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use postgres_protocol::password::{md5, scram_sha_256};
+
+    use super::*;
+
+    #[test]
+    fn a_password_fits_each_of_its_verifiers_and_no_other() {
+        for password in ["plain", "it's $a:b", "a\u{308}\u{a0}\u{2168}", "\u{1f418}\u{a0}"] {
+            for stored in [scram_sha_256(password.as_bytes()), md5(password.as_bytes(), "app")] {
+                assert!(fits(&stored, "app", password) && fits(&stored, "app", &stored), "{password}");
+                assert!(!fits(&stored, "app", "other"), "{password}");
+            }
+        }
+        assert!(!fits(&scram_sha_256(b"a").replace("$4096:", "$2000000000:"), "app", "a"));
+    }
 }

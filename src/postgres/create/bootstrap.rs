@@ -316,7 +316,7 @@ pub(crate) async fn renew_passwords(config: &PostgresConfig, client: &Client) ->
         let Some((name, password)) = non_empty(user.username.as_deref()).zip(password) else { continue };
         let query = "SELECT 1 FROM pg_catalog.pg_authid WHERE rolname = $1 AND rolpassword IS NOT NULL";
         if in_time("statement about users", client.query_opt(query, &[&name])).await?.is_some() {
-            verifiers.push((name, Secret::new(verifier(client, name, password).await?)));
+            verifiers.push((name, Secret::new(passwords::verifier(client, name, password).await?)));
         }
     }
     passwords::set(client, &Vec::from_iter(verifiers.iter().map(|(name, verifier)| (*name, verifier)))).await
@@ -327,31 +327,13 @@ pub(crate) async fn renew_passwords(config: &PostgresConfig, client: &Client) ->
 async fn ensure_role(client: &Client, user: &Credentials, attributes: &str) -> Result<(), PgError> {
     let Some(name) = non_empty(user.username.as_deref()) else { return Ok(()) };
     let password = match user.password.as_ref().map(Secret::reveal).filter(|text| !text.is_empty()) {
-        Some(password) => format!(" PASSWORD {}", escape_literal(&verifier(client, name, password).await?)),
+        Some(password) => format!(" PASSWORD {}", escape_literal(&passwords::verifier(client, name, password).await?)),
         None => String::new(),
     };
     let query = "SELECT 1 FROM pg_catalog.pg_roles WHERE rolname = $1";
     let exists = in_time("statement about users", client.query_opt(query, &[&name])).await?.is_some();
     let verb = if exists { "ALTER" } else { "CREATE" };
     execute(client, &format!("{verb} ROLE {} WITH {attributes}{password}", escape_identifier(name))).await
-}
-
-/// The password in the form in which the server stores it, by its own `password_encryption`.
-async fn verifier(client: &Client, name: &str, password: &str) -> Result<String, PgError> {
-    let is_md5 = password.len() == 35 && password.starts_with("md5");
-    if is_md5 || password.starts_with("SCRAM-SHA-256$") {
-        return Ok(password.to_owned());
-    }
-    let row = in_time(
-        "statement about users",
-        client.query_one("SELECT pg_catalog.current_setting('password_encryption')", &[]),
-    )
-    .await?;
-    let method: String = row.get(0);
-    Ok(match method.as_str() {
-        "scram-sha-256" => postgres_protocol::password::scram_sha_256(password.as_bytes()),
-        _ => postgres_protocol::password::md5(password.as_bytes(), name),
-    })
 }
 
 async fn execute(client: &Client, statement: &str) -> Result<(), PgError> {

@@ -16,6 +16,7 @@ mod conditions;
 mod consumers;
 mod crash;
 mod damaged_keys;
+mod declared;
 mod deleted_keys;
 mod departure;
 mod diagnostics;

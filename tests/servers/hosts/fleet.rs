@@ -206,6 +206,31 @@ fn a_lost_cluster_returns_from_its_backups_on_request() {
 }
 
 #[test]
+fn a_fleet_gets_its_declared_database() {
+    lab::run(|lab| {
+        let mut platform = Platform::describe(lab, "fleet", "size: 2");
+        let declared = "roles: {app: {password: fleet.app}}, databases: {app: {owner: app, extensions: [pg_trgm]}}";
+        platform.edit("backup:", &format!("postgresql: {{declared: {{{declared}}}}}\nbackup:"));
+        let refused = platform.command(&["create"]);
+        assert!(!refused.status.success() && text(&refused).contains("`password_file`"), "{}", text(&refused));
+        platform.edit("password:", "password_file:");
+        fs::write(platform.dir.join("fleet.app"), "of-the-fleet\n").unwrap();
+        platform.succeeds(&["create"]);
+        let mut generate = platform.lab.on(0, "pgherdctl");
+        generate.args(["generate", "cloud-init"]).arg(platform.dir.join("fleet.yml"));
+        let user_data = text(&generate.output().unwrap());
+        assert!(user_data.contains("/etc/pgherd/fleet.app") && user_data.contains("of-the-fleet"), "{user_data}");
+        platform.launch(&[0, 1]);
+        platform.wait_whole(&[0, 1]);
+        let query = ["query", CLUSTER, "-U", "app", "-d", "app", "-c", "SELECT public.similarity('a', 'b') INTO t"];
+        platform.until("first table", |it| {
+            it.lab.ctl_command(0, &query).env("PGPASSWORD", "of-the-fleet").output().unwrap().status.success()
+        });
+        assert!(!platform.lab.succeeds(0, &["show-config", CLUSTER]).contains("memory"), "under --dir");
+    });
+}
+
+#[test]
 fn machines_that_start_at_once_make_one_cluster() {
     lab::run(|lab| {
         let all = [0, 1, 2, 3, 4];

@@ -1,5 +1,6 @@
 //! The package on hosts with a real systemd, from `init` to the loss of all hosts. `make test-systemd` runs all of it.
 
+mod declared;
 mod emergencies;
 mod fleet;
 mod kinds;
