@@ -308,6 +308,7 @@ fn stop_ended(cx: &mut Context<'_>, ended: &EndedTask) {
 }
 
 fn promote_ended(cx: &mut Context<'_>, limit_ms: u64, outcome: &TaskOutcome) {
+    cx.memory.promotion.ended_ms = Some(cx.now());
     match outcome {
         TaskOutcome::Promoted(in_production) => {
             if !in_production {

@@ -37,7 +37,7 @@ const TOPICS: [(Runbook, &str); 15] = [
     (Runbook::DiskFull, "disk wal"),
     (Runbook::MemberDown, "members rest servers fleet"),
     (Runbook::ReplicaBehind, "replication lag addresses"),
-    (Runbook::NoFailover, "takeover candidates pause host_loss sites guard watchdog"),
+    (Runbook::NoFailover, "takeover candidates machines pause host_loss sites guard watchdog"),
     (Runbook::DcsDown, "dcs quorum"),
     (Runbook::LinkDown, "other_site"),
     (Runbook::GroupLost, "groups citus"),

@@ -69,7 +69,7 @@ fn lacks_successor(cx: &Context<'_>, view: &ClusterView, heirs: &[&Member], wait
         // The promotion is in progress.
         return true;
     };
-    let is_new_primary = cx.instance().writable_ms.is_some_and(|ms| ms < WAIT_MS);
+    let is_new_primary = cx.memory.promotion.ended_ms.is_some_and(|at| cx.now() < at + WAIT_MS);
     let feeds =
         |sender: &WalSender, it: &Member| it.name.matches(&sender.application_name) && sender.flush_lsn.is_some();
     let streaming = Vec::from_iter(heirs.iter().filter(|heir| monitor.senders.iter().any(|it| feeds(it, heir))));

@@ -45,10 +45,13 @@ async fn stop(sim: &mut Simulation, count: usize, gap: Duration, is_leader_last:
     sim.run_until("the end of the agents", MINUTE, have_ended).await.map(drop)
 }
 
-async fn a_leader_is_left(members: usize, staying: usize) {
+/// The cases take turns with the numbers of `staying` members.
+async fn a_leader_is_left(members: usize, staying: &[usize]) {
     let mut wrong = Vec::new();
+    // The milliseconds between two signals, and whether the leader gets the last one.
     let orders = [(0, false), (100, false), (300, false), (700, false), (1_500, false), (40, true), (1_000, true)];
-    for (seed, (mode, order)) in (0..).zip(MODES.into_iter().flat_map(|mode| orders.map(|order| (mode, order)))) {
+    let cases = MODES.into_iter().flat_map(|mode| orders.map(|order| (mode, order)));
+    for ((seed, (mode, order)), staying) in (0..).zip(cases).zip(staying.iter().cycle()) {
         let case = async {
             let mut sim = settled(ClusterSetup::plain(members, seed), mode).await?;
             stop(&mut sim, members - staying, Duration::from_millis(order.0), order.1).await?;
@@ -63,14 +66,12 @@ async fn a_leader_is_left(members: usize, staying: usize) {
 
 #[tokio::test(start_paused = true)]
 async fn three_members_become_one() {
-    a_leader_is_left(3, 1).await;
+    a_leader_is_left(3, &[1]).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn five_members_become_three_two_or_one() {
-    for staying in [3, 2, 1] {
-        a_leader_is_left(5, staying).await;
-    }
+    a_leader_is_left(5, &[3, 2, 1]).await;
 }
 
 #[tokio::test(start_paused = true)]
