@@ -434,8 +434,9 @@ impl RestBackend for FakeNode {
 
 #[async_trait]
 impl DcsGateway for FakeNode {
-    async fn read(&self, _: DcsRead) -> Result<Value, DcsError> {
-        Ok(json!(self.load().await?))
+    async fn read(&self, subject: DcsRead) -> Result<Value, DcsError> {
+        let view = self.load().await?;
+        Ok(if subject == DcsRead::Runs { json!({"value": self.open_run.lock().as_slice()}) } else { json!(view) })
     }
 
     async fn write(&self, change: DcsWrite, _: &Verified) -> Result<Written, DcsError> {

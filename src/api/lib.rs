@@ -22,6 +22,7 @@ pub mod identity;
 pub mod invitation;
 pub mod login;
 mod metrics;
+mod open_runs;
 mod orders;
 mod permissions;
 mod record;

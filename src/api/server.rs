@@ -43,6 +43,7 @@ use super::connection_limiter::{Activity, ConnectionLimiter, ConnectionLimits, C
 use super::gateway::Verified;
 use super::health::parse_query;
 use super::identity::{Proof, check_role};
+use super::open_runs;
 use super::permissions::{Needs, Route, route};
 use super::record::{Origin, Refusals, answer_and_record};
 use super::request::ApiRequest;
@@ -395,6 +396,7 @@ impl RestServer {
             now_ms: SystemClock.now_ms(),
         };
         role_for_body(&*self.node, &request).map_or(Ok(()), |role| check_role(client, role))?;
+        open_runs::check(&*self.node, &request, client).await?;
         let deadline = route.endpoint.deadline(&self.node.facts().dynamic);
         let answer = tokio::time::timeout(deadline, answer_and_record(&*self.node, &request, client, origin));
         answer.await.map_err(|_| {

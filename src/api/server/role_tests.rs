@@ -10,7 +10,7 @@ use super::tests::{TestServer, config, parse_response};
 use crate::fake::FakeNode;
 use crate::permissions::{Needs, ROUTES};
 use pgherd_cluster::access::AccessRole::{self, Administer, Look, Operate};
-use pgherd_cluster::operations::order::Order;
+use pgherd_cluster::operations::order::{Claim, Order};
 use pgherd_cluster::operations::running::Run;
 use pgherd_config::{RestApiConfig, Secret};
 
@@ -139,6 +139,22 @@ async fn every_order_needs_its_role_by_every_path() {
             }
             judge("POST /backup", r#"{"do": "go"}"#, needs, Some(&run)).await;
             judge("DELETE /backup", "", needs, Some(&run)).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_lower_role_disturbs_no_operation_that_it_may_not_cancel() {
+    let requests = ["POST /switchover", "DELETE /switchover", "PUT /dcs/failover", "POST /restart", "PATCH /config"];
+    let forced = ("POST /operations", r#"{"do": "switch_site", "site": "west", "force": true}"#);
+    let (upgrade, roll) = (json!({"do": "upgrade", "to": 18}), json!({"do": "roll"}));
+    for (order, renewed_ms, role) in
+        [(&upgrade, i64::MAX, Administer), (&upgrade, 0, Operate), (&roll, i64::MAX, Operate)]
+    {
+        let run =
+            Run { id: "a1".into(), order: order.clone(), claims: vec![Claim::Members], renewed_ms, ..Run::default() };
+        for (request, body) in requests.map(|request| (request, "")).into_iter().chain([forced]) {
+            judge(request, body, Needs::Role(role), Some(&run)).await;
         }
     }
 }

@@ -208,7 +208,7 @@ impl Run {
         self.outcome.is_none() && self.claims.iter().any(|claim| claims.contains(claim))
     }
 
-    /// Whether its owner seems to be silent, if both clocks agree. Only for what is shown; see `operations::claims`.
+    /// Whether its owner seems to be silent, if both clocks agree. That ends no claim; see `operations::claims`.
     pub fn seems_silent(&self, now_ms: i64) -> bool {
         u128::try_from(now_ms.saturating_sub(self.renewed_ms)).is_ok_and(|age| age > SILENCE.as_millis())
     }

@@ -234,6 +234,11 @@ impl Logins<'_> {
         }
         self.change(name, async |path| self.client.delete(&self.api_url, path).await).await?;
         session.result(&format!("The login {name} is revoked"))?;
+        if self.known.logins.iter().any(|login| login.name == name && login.role == AccessRole::Administer) {
+            let step = format!("pgherdctl rotate authority {}", session.cluster);
+            session
+                .message(&format!("The logins and invitations that {name} has made stay valid. To end all: {step}"))?;
+        }
         let is_gone = |answer: LoginsAnswer| match answer.logins.iter().any(|login| login.name == name) {
             true => Err("it has been issued again".to_owned()),
             false => Ok(()),
