@@ -167,7 +167,10 @@ impl<'a> AuthorityRotation<'a> {
             let group = |host: &RotatingHost| host.group.map(|it| format!(" --group {it}")).unwrap_or_default();
             let forget: String =
                 absent.map(|host| format!("pgherdctl forget {cluster} {}{}; ", host.name, group(host))).collect();
-            let next = format!("start these hosts and repeat it; or without them: {forget}{}", self.command());
+            let next = format!(
+                "correct that on these hosts and repeat it; only if they are lost for good: {forget}{}",
+                self.command()
+            );
             return Some(if forget.is_empty() { stop(why) } else { stop(why).next(next) }.after(within));
         }
         let pending = |host: &RotatingHost| {

@@ -272,7 +272,8 @@ impl Rotation<'_> {
         let commit = PasswordCommit { view: &self.view, user, positions: on_leader.positions().await };
         let check = async |name: &MemberName, api_url: &str| {
             commit.check_replay(&client, name).await.map_err(CheckFailure::Unknown)?;
-            check_login(&client, api_url, user).await
+            check_login(&client, api_url, user).await?;
+            commit.check_server(&client, name).await.map_err(CheckFailure::Unknown)
         };
         let missing = self.wait_for_members(check).await?;
         if missing.is_empty() {
@@ -347,11 +348,17 @@ impl Rotation<'_> {
         };
         let old = self.context.api(ANSWER_LIMIT)?;
         for (name, api_url) in self.members.iter().filter(|_| !self.is_forced) {
-            if let Err(CheckFailure::NoLogin(why) | CheckFailure::Unknown(why)) = check_rest_api(&old, api_url).await {
-                let error = CtlError::new(format!("{name} does not accept the present password")).because(why);
-                let next = "correct ctl.authentication, or use --force to complete an earlier change";
-                return Err(error.with_exit(Exit::Denied).next(next));
-            }
+            check_rest_api(&old, api_url).await.map_err(|failure| match failure {
+                CheckFailure::NoLogin(why) => {
+                    let error = CtlError::new(format!("{name} does not accept the present password")).because(why);
+                    let next = "correct ctl.authentication, or use --force to complete an earlier change";
+                    error.with_exit(Exit::Denied).next(next)
+                }
+                CheckFailure::Unknown(why) => {
+                    let error = CtlError::new(format!("{name} does not answer, so nothing was changed")).because(why);
+                    error.with_exit(Exit::Unreachable).next("start its agent, and try again")
+                }
+            })?;
         }
         let setting = "restapi.authentication.password_file";
         if self.context.extended.dry_run {
@@ -415,9 +422,10 @@ impl Rotation<'_> {
     fn incomplete(&self, missing: &[MissingMember], setting: &str) -> CtlError {
         let text = format!("after {} s, some members do not have the new password", self.limit.as_secs());
         let error = CtlError::new(text).because(listed(missing)).with_exit(Exit::Partly);
-        error.next(format!(
-            "replace it in their files ({setting}); the same command with {} checks all members again",
-            self.new.options_to_continue()
-        ))
+        let step = match missing.iter().any(|member| matches!(member.failure, CheckFailure::NoLogin(_))) {
+            true => format!("replace it in their files ({setting})"),
+            false => format!("wait until they run and have replayed it, and see that their files have it ({setting})"),
+        };
+        error.next(format!("{step}; the same command with {} checks all members again", self.new.options_to_continue()))
     }
 }

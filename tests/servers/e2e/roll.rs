@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::support::harness::{AgentKind, Cluster, Store, stderr, stdout};
+use crate::support::harness::{AgentKind, Cluster, PASSWORD, Store, stderr, stdout};
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -69,7 +69,7 @@ async fn a_new_program_runs_in_the_same_processes(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_delayed_replica_is_restarted_and_not_waited_for() {
+async fn a_delayed_replica_holds_up_a_rotation_but_no_roll() {
     let settings = json!({"ttl": 20, "loop_wait": 1, "retry_timeout": 5, "synchronous_mode": "quorum"});
     let mut cluster = Cluster::new(Store::Embedded, &[AgentKind::Pgherd; 3], settings);
     cluster.reconfigure(2, |file| {
@@ -99,4 +99,13 @@ async fn a_delayed_replica_is_restarted_and_not_waited_for() {
     cluster.run_ctl(&["wait", "e2e", "--for", "healthy", "--for", "streaming"]);
     let list = cluster.run_ctl(&["list", "e2e", "--check"]);
     assert!(list.contains("late (recovery_min_apply_delay)"), "{list}");
+
+    // The members' files have these passwords, so only the replay is missing.
+    cluster.environment = vec![("PGUSER".into(), "postgres".into()), ("PGPASSWORD".into(), PASSWORD.into())];
+    let file = cluster.path("new-password").display().to_string();
+    for (user, password) in [("replication", "rep-pass"), ("rewind", "rewind-pass"), ("superuser", PASSWORD)] {
+        std::fs::write(&file, password).unwrap();
+        let said = cluster.ctl(&["rotate", user, "--force", "--within", "2", "--new-password-file", &file]);
+        assert!(said.status.code() == Some(9) && stderr(&said).contains("n2 has not replayed"), "{user}: {said:?}");
+    }
 }

@@ -25,6 +25,11 @@ impl PasswordCommit<'_> {
             (DatabaseUser::Replication | DatabaseUser::Rewind, Some(site)) => &site.leader,
             (DatabaseUser::Replication | DatabaseUser::Rewind, None) => return Ok(()),
         };
+        self.check_server(client, server).await
+    }
+
+    /// Fails while the server of this member still accepts the old password.
+    pub(super) async fn check_server(&self, client: &Client, server: &MemberName) -> Result<(), String> {
         if self.positions.contains_key(server) {
             return Ok(());
         }
