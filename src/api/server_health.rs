@@ -79,6 +79,9 @@ pub struct ServerHealth {
     /// Whether the member has the secrets of a `rotate authority` that is not complete.
     #[serde(default)]
     pub is_rotating: bool,
+    /// The member's configuration file has an error, so that a reload changes nothing, and the agent would not start.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_file_invalid: bool,
     /// A digest of `pg_hba.conf`; `None`: unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub access_digest: Option<String>,

@@ -11,8 +11,22 @@ pub struct FaultySetting {
     pub file: Option<String>,
 }
 
-/// Whether PostgreSQL's message is about this setting: it quotes an item of the value, or only the name.
+/// Words of the messages that have neither the name nor the value of their parameter.
+const UNNAMED: [(&str, &str); 4] = [
+    ("the cipher list", "ssl_ciphers"),
+    ("TLSv1.2 cipher list", "ssl_ciphers"),
+    ("TLSv1.3 cipher suites", "ssl_tls13_ciphers"),
+    ("SSL protocol version range", "ssl_max_protocol_version"),
+];
+
+/// Whether PostgreSQL's message is about this setting: it quotes an item of the value or only the name, or it begins
+/// with the name.
 pub fn is_named(message: &str, name: &str, value: &str) -> bool {
+    let described = UNNAMED.iter().find(|(words, _)| message.contains(words)).map(|(_, name)| *name);
+    let first = message.split_once(" (").map(|(word, _)| word.trim_matches('"'));
+    if described.or(first).is_some_and(|it| it.eq_ignore_ascii_case(name)) {
+        return true;
+    }
     // The place of an unknown parameter is no value.
     let message = message.split(" in file \"").next().unwrap_or(message);
     let quoted: Vec<&str> = message.split('"').skip(1).step_by(2).collect();
@@ -36,6 +50,8 @@ mod tests {
             ("ssl_cert_file", "/etc/gone.pem"),
             ("work_men", "1MB"),
             ("ssl", "on"),
+            ("ssl_ciphers", "foo"),
+            ("superuser_reserved_connections", "9"),
             ("ssl_crl_file", ""),
         ];
         for (message, expected) in [
@@ -45,6 +61,11 @@ mod tests {
             (r#"could not load server certificate file "/etc/gone.pem": No such file"#, "ssl_cert_file"),
             (r#"unrecognized configuration parameter "work_men" in file "/d/postgresql.conf" line 3"#, "work_men"),
             (r#"could not write to file "pg_wal/xlogtemp.7": No space left on device"#, ""),
+            ("could not set the cipher list (no valid ciphers available)", "ssl_ciphers"),
+            (
+                r#""superuser_reserved_connections" (9) plus "reserved_connections" (0)"#,
+                "superuser_reserved_connections",
+            ),
             (r#"could not open file "": No such file"#, ""),
         ] {
             let named = settings.iter().filter(|(name, value)| is_named(message, name, value));

@@ -25,6 +25,9 @@ pub const KEYWORDS: [&str; 6] =
 
 const PROBES: u32 = 3;
 
+/// Linux refuses a longer idle time or interval, and the connection then fails.
+const MAX_SECONDS: u64 = 32_767;
+
 impl Default for Keepalive {
     /// The limits for the default `ttl` of 30 seconds.
     fn default() -> Self {
@@ -35,7 +38,7 @@ impl Default for Keepalive {
 impl Keepalive {
     /// The limits for this `ttl`, in whole seconds because libpq accepts no fractions.
     pub fn for_ttl(ttl: Duration) -> Self {
-        let part = |parts: u64| Duration::from_secs((ttl.as_secs() / parts).max(1));
+        let part = |parts: u64| Duration::from_secs((ttl.as_secs() / parts).clamp(1, MAX_SECONDS));
         let (idle, interval) = (part(3), part(9));
         let user_timeout = idle + interval * PROBES;
         // libpq raises a `connect_timeout` of 1 to 2.
@@ -95,6 +98,10 @@ mod tests {
             assert!(noticed.as_secs() < ttl && noticed.as_secs() * 2 > ttl, "ttl {ttl}: {limits:?}");
             assert!(limits.connect_timeout.as_secs() >= 2, "libpq would take 1 for 2");
         }
+        let longest = Keepalive::for_ttl(Duration::MAX);
+        assert!(
+            i16::try_from(longest.idle.as_secs()).is_ok() && i32::try_from(longest.user_timeout.as_millis()).is_ok()
+        );
     }
 
     #[test]

@@ -156,6 +156,22 @@ impl ConfigFiles {
         Arc::clone(&self.file_status.lock())
     }
 
+    /// Reads and checks the files, and applies nothing. Blocks.
+    fn read_again(&self, scope: ReloadScope) -> Result<(MergedConfig, LoadedConfig), String> {
+        let merged = match (scope, &self.path) {
+            (ReloadScope::All, Some(path)) => merge(Some(path), &self.environment)?,
+            (ReloadScope::All, None) | (ReloadScope::NamedFiles, _) => self.merged.lock().clone(),
+        };
+        let loaded = LoadedConfig::read(merged.clone(), &self.environment, SecretScope::Agent, Some(&self.local()))?;
+        PostgresConfig::build(&loaded.local, &Map::new()).map_err(|error| chain(&error.located(&loaded.origins)))?;
+        Ok((merged, loaded))
+    }
+
+    /// Whether a reload would refuse the files as they are now. Blocks.
+    pub(crate) fn are_invalid(&self) -> bool {
+        self.read_again(ReloadScope::All).is_err()
+    }
+
     /// Reads the certificates in use, and notes the versions of the files that the configuration names.
     pub(crate) fn update_file_status(&self) {
         let server = self.postgres.lock().clone();
@@ -391,15 +407,8 @@ impl ConfigFiles {
     ///
     /// Fails if a file is unreadable or invalid; the old settings then stay in force.
     pub(crate) fn reload(&self, scope: ReloadScope) -> Result<bool, String> {
-        let merged = match (scope, &self.path) {
-            (ReloadScope::All, Some(path)) => merge(Some(path), &self.environment)?,
-            (ReloadScope::All, None) | (ReloadScope::NamedFiles, _) => self.merged.lock().clone(),
-        };
         let before = self.local();
-        let loaded = LoadedConfig::read(merged.clone(), &self.environment, SecretScope::Agent, Some(&before))?;
-        let LoadedConfig { mut local, mut findings, origins, files } = loaded;
-        // Check everything before applying any of it.
-        PostgresConfig::build(&local, &Map::new()).map_err(|error| chain(&error.located(&origins)))?;
+        let (merged, LoadedConfig { mut local, mut findings, origins, files }) = self.read_again(scope)?;
         findings.extend(keep_until_restart(&before, &mut local).iter().map(|key| {
             let place = origins.of(key).unwrap_or_default();
             let message = format!("{key} was changed ({place}); that takes effect when the agent is restarted");

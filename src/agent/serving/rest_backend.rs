@@ -327,8 +327,12 @@ impl api::RestBackend for AgentNode {
         });
         health.overrides.extend(super::server_health::own_overrides(&self.files.local(), self.files.path()));
         let installed_agent = self.program.replaced_version().await;
+        let files = Arc::clone(&self.files);
+        let is_invalid = tokio::time::timeout(Duration::from_secs(1), spawn::blocking(move || files.are_invalid()));
+        let is_file_invalid = matches!(is_invalid.await, Ok(Ok(true)));
         Ok(ServerHealth {
             installed_agent,
+            is_file_invalid,
             watchdog: self.shared.read(|state| state.watchdog_works),
             is_api_open_to_host: self.files.local().restapi.is_open_to_host(),
             is_rotating: !self.files.rotating.lock().restapi.is_empty(),

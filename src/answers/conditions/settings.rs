@@ -2,14 +2,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use serde_json::{Value, json};
+
 use super::facts::{Facts, some};
 use super::found::Found;
 use super::kind::{Kind, kinds};
 use super::repairs::removal_from_file;
 use crate::answers::{all_of, any_of};
+use crate::view::unusable::{has_loaded, is_of_other_version, postgres_parameters, unusable_settings};
 use crate::view::{Part, Step, Survey, agent, server_version};
 use pgherd_cluster::tags::as_boolish;
-use pgherd_config::by_role::{PARAMETERS, SettingsRole, keys_in, pending_after_role_change};
+use pgherd_config::by_role::{PARAMETERS, SettingsRole, keys_in, pending_after_role_change, split_parameter};
+use pgherd_config::{Finding, merge};
 
 pub(super) const READ_ONLY_PARAMETER: &str = "default_transaction_read_only";
 /// Clocks may differ by this much, in milliseconds.
@@ -24,6 +28,10 @@ kinds! {
     ACCESS_RULES_REJECTED = Kind::notice("settings").critical();
     /// A server rejects a parameter in its files, or lacks a library or certificate, and would not start again.
     PARAMETER_REJECTED = Kind::notice("settings").critical();
+    /// The configuration file of a member has an error, so that its agent would not start again.
+    FILE_INVALID = Kind::risk("settings");
+    /// The members ignore or adjust a setting of the dynamic configuration.
+    SETTING_UNUSABLE = Kind::risk("settings");
     /// PostgreSQL settings differ between the members.
     SETTINGS_DIFFER = Kind::notice("settings").metric(false);
     /// `default_transaction_read_only` would be on if this member were to lead.
@@ -43,11 +51,16 @@ kinds! {
 pub(super) fn find(facts: &Facts<'_>, found: &mut Found) {
     access_rules(facts, found);
     parameters(facts, found);
+    for name in facts.servers_with(|health| health.is_file_invalid).unwrap_or_default() {
+        let text = format!("the configuration file of {name} has an error, and its agent would not start again");
+        found.raise(FILE_INVALID, text).say(format!("correct what `pgherd --validate-config FILE` names on {name}"));
+    }
     differences(facts, found);
     read_only(facts, found);
     clocks(facts, found);
     let Some(survey) = facts.survey else { return };
     memory(facts, survey, found);
+    unusable(facts, survey, found);
     roles(facts, survey, found);
     versions(facts, survey, found);
     let Some(reports) = facts.servers else { return };
@@ -174,6 +187,24 @@ fn memory(facts: &Facts<'_>, survey: &Survey, found: &mut Found) {
                 .on(name)
                 .say(format!("give {name} more memory, or the tag nofailover"));
         }
+    }
+}
+
+/// Like Patroni's, the REST API stores values that `edit-config` warns of.
+fn unusable(facts: &Facts<'_>, survey: &Survey, found: &mut Found) {
+    let Some(document) = survey.view.config_document().cloned().map(Value::Object) else { return };
+    // A server may have a parameter that pgherd does not know. `LEASE_TOO_SHORT` reports the rule for `ttl`.
+    let is_wrong = |finding: &Finding| match split_parameter(&finding.path) {
+        Some((_, name)) => !facts.healths().any(|(_, health)| has_loaded(health, name) == Some(true)),
+        None => finding.path != "ttl" || !document["ttl"].is_u64(),
+    };
+    let wrong = unusable_settings(&json!({}), &document, survey.settings.limits).into_iter().filter(is_wrong);
+    let foreign = postgres_parameters(&document, PARAMETERS).into_iter().filter_map(|(name, value)| {
+        let members = facts.servers_with(|health| is_of_other_version(health, &name, &merge::text(&value)))?;
+        Some(format!("PostgreSQL of {} has no parameter {name}", all_of(&members)))
+    });
+    for text in wrong.map(|finding| finding.message).chain(foreign).take(NAMED_SETTINGS) {
+        found.raise(SETTING_UNUSABLE, text).next(facts.target().ctl("edit-config", &[]).lead("correct or remove it"));
     }
 }
 

@@ -21,6 +21,7 @@ mod source;
 mod survey;
 mod text;
 mod two_sites;
+pub mod unusable;
 mod upgrade;
 
 pub use advice::{ONLY_CATALOG, Step, Target, sql_name, sql_text};

@@ -302,7 +302,7 @@ impl<'a> ClusterSession<'a> {
     /// The input for a plan.
     pub(crate) fn plan_input<'b>(&'b self, view: &'b ClusterView, now: &'b Zoned, is_forced: bool) -> PlanInput<'b> {
         let mode = Mode::of(view.config_document());
-        let (is_confirmed, is_strict) = (self.is_confirmed(is_forced), self.personality().is_strict());
+        let (is_confirmed, is_strict) = (self.is_confirmed(is_forced), self.is_strict());
         PlanInput { cluster: self.cluster, view, mode, now, is_confirmed, is_forced, is_strict }
     }
 
@@ -313,7 +313,7 @@ impl<'a> ClusterSession<'a> {
         wanted: MemberSelector<'_>,
         is_forced: bool,
     ) -> Result<Vec<MemberName>, CtlError> {
-        let wanted = MemberSelector { is_strict: self.personality().is_strict(), ..wanted };
+        let wanted = MemberSelector { is_strict: self.is_strict(), ..wanted };
         targets::check_has_candidates(view, &wanted).map_err(|error| error.refusal(view))?;
         self.show_before_question(view, is_forced)?;
         let is_confirmed = self.is_confirmed(is_forced);
@@ -433,7 +433,7 @@ impl<'a> ClusterSession<'a> {
             match ask(name).await {
                 Ok(end) => {
                     ends.push(end);
-                    let must_stop = on_no_answer == OnNoAnswer::Stop && self.personality().is_strict();
+                    let must_stop = on_no_answer == OnNoAnswer::Stop && self.is_strict();
                     if must_stop && end != Exit::Done && !remaining.is_empty() {
                         let next = after_failed_restart(self.cluster, name);
                         self.problem(&format!("nothing was done on {}", listed(remaining)), Some(&next))?;
@@ -560,6 +560,11 @@ impl<'a> ClusterSession<'a> {
         let exit = Exit::of_status(*status);
         self.member_problem(name, exit, &line, next_step(answer))?;
         Ok(exit)
+    }
+
+    /// Whether the command refuses what is probably a mistake or has no effect. patronictl does not.
+    pub(crate) fn is_strict(&self) -> bool {
+        self.personality().is_strict()
     }
 
     /// Tells a problem, with the next step.

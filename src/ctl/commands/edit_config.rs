@@ -11,14 +11,14 @@ use crate::output::pager;
 use crate::output::report::report;
 use crate::plan::commits::Intent;
 use crate::plan::configuration::{
-    archiving_elsewhere, effects, missing_setting, refused_declarations, rejected_by_patroni, risks, unusable_settings,
-    with_setting, with_setting_in_any_case,
+    archiving_elsewhere, effects, missing_setting, refused_declarations, risks, with_setting, with_setting_in_any_case,
 };
 use crate::plan::overrides;
 use crate::ui::questions::EditedAnswer;
 use crate::{Context, CtlError, Exit};
 use pgherd_answers::answers::two_sites;
 use pgherd_answers::render::{diff, yaml};
+use pgherd_answers::view::unusable::{rejected_by_patroni, unusable_settings};
 use pgherd_answers::view::{Demand, Groups};
 use pgherd_cluster::guards::check_config;
 use pgherd_cluster::sites::SiteRecord;

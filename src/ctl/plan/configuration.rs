@@ -2,6 +2,7 @@
 
 use serde_json::{Map, Value};
 
+use pgherd_answers::view::unusable::{changed_parameters, postgres_parameters};
 use pgherd_cluster::config_change;
 use pgherd_cluster::tags::{as_boolish, is_truthy};
 use pgherd_config::by_role::{PARAMETERS, SettingsRole, pending_after_role_change, split_parameter, with_variants};
@@ -9,7 +10,7 @@ use pgherd_config::declared;
 use pgherd_config::difflib::close_match;
 use pgherd_config::parameters::{self, ParameterEffect, skips_standbys};
 use pgherd_config::sizing::MEMORY;
-use pgherd_config::{Dynamic, Finding, PostgresConfig, TimingLimits, access_rules, ignored, places};
+use pgherd_config::{Dynamic, Finding, access_rules};
 
 /// Sets the value at a path such as `postgresql.parameters.work_mem`. Null removes the value, and also the objects that
 /// are empty after that.
@@ -58,68 +59,10 @@ fn set(mut document: Map<String, Value>, path: &[&str], value: Value) -> Map<Str
     document
 }
 
-/// How a finding begins if Patroni rejects the whole configuration because of it.
-const REJECTED: &str = "Exception when setting dynamic_configuration: ";
-
-/// New values because of which a member that runs Patroni would apply no change of the configuration any more, as
-/// messages.
-pub(crate) fn rejected_by_patroni(before: &Value, after: &Value) -> Vec<String> {
-    let found = |document: &Value| {
-        let document = document.as_object().cloned().unwrap_or_default();
-        let before = Dynamic { limits: TimingLimits::Patroni, ..Dynamic::default() };
-        let findings = before.after(&document).1.into_iter().map(|finding| finding.message);
-        findings.filter_map(|message| Some(message.strip_prefix(REJECTED)?.to_owned())).collect::<Vec<String>>()
-    };
-    let old = found(before);
-    found(after).into_iter().filter(|message| !old.contains(message)).collect()
-}
-
 /// The new mistakes in `postgresql.declared`, as messages. They are never stored, because one may be a password.
 pub(crate) fn refused_declarations(before: &Value, after: &Value) -> Vec<String> {
     let [old, new] = [before, after].map(|it| declared::findings(&declared::read(&it["postgresql"]["declared"], &[])));
     new.into_iter().filter(|finding| !old.contains(finding)).map(|finding| finding.message).collect()
-}
-
-/// New values that the members would ignore, reject or adjust.
-pub(crate) fn unusable_settings(before: &Value, after: &Value, limits: TimingLimits) -> Vec<Finding> {
-    let is_synchronous = after.as_object().is_some_and(|document| Dynamic::from_document(document).0.is_synchronous());
-    let manages_slots = is_synchronous && as_boolish(&after["manage_synchronized_standby_slots"]) == Some(true);
-    let parameters = Vec::from_iter(changed_parameters(before, after).filter_map(|(key, name, value)| {
-        let path = format!("postgresql.{key}.{name}");
-        let manager = match name.to_lowercase().as_str() {
-            _ if key != PARAMETERS && parameters::is_controlled(&name) => return None,
-            "synchronous_standby_names" if is_synchronous => Some("synchronous_mode"),
-            "synchronized_standby_slots" if manages_slots => Some("manage_synchronized_standby_slots"),
-            _ => None,
-        };
-        let managed = manager.map(|setting| format!("`{path}` has no effect, because `{setting}` sets it"));
-        let problem = managed.or_else(|| places::problem_in_shared(&name, &value)).filter(|_| !value.is_null());
-        let problem = problem.or_else(|| parameters::problem(&name, &value))?;
-        Some(Finding::warning(path, problem.replace("`postgresql.parameters.", &format!("`postgresql.{key}."))))
-    }));
-    let found = |document: &Value| {
-        let has_rules = |key: &String| {
-            let rules = &document["postgresql"][key];
-            rules.is_string() || rules.as_array().is_some_and(|all| !all.is_empty() && all.iter().all(Value::is_string))
-        };
-        let working = Vec::from_iter(with_variants("pg_hba").filter(has_rules).map(|key| format!("postgresql.{key}")));
-        let document = document.as_object().cloned().unwrap_or_default();
-        // Rules that let everybody in are a danger, but they work. Which files a member has is not known here.
-        let is_about_value = |finding: &Finding| match split_parameter(&finding.path) {
-            Some((_, name)) => parameters::is_controlled(name) && parameters.iter().all(|it| it.path != finding.path),
-            None => !working.contains(&finding.path),
-        };
-        let of_server = PostgresConfig::check_shared(&document).into_iter().filter(is_about_value);
-        let values = Dynamic { limits, ..Dynamic::default() }.after(&document).1;
-        Vec::from_iter(ignored::in_dynamic(&document).into_iter().chain(values).chain(of_server))
-    };
-    let old = found(before);
-    let new = found(after).into_iter().filter(|finding| !old.contains(finding)).map(|finding| {
-        // The finding contains Patroni's log message. Keep only the part about the value.
-        let message = finding.message.trim_start_matches(REJECTED).trim_end_matches(", adjusting...").to_owned();
-        Finding { message, ..finding }
-    });
-    Vec::from_iter(new).into_iter().chain(parameters).collect()
 }
 
 /// When the changes take effect, one sentence for each kind of change. `cluster` is its name, for the command that
@@ -221,20 +164,6 @@ pub(crate) fn risks(before: &Value, after: &Value) -> Vec<String> {
     changed_parameters(before, after).filter_map(risk).chain(new).collect()
 }
 
-/// The new values of parameters: the name of the mapping, that of the parameter, and the value.
-fn changed_parameters<'a>(before: &'a Value, after: &'a Value) -> impl Iterator<Item = (String, String, Value)> + 'a {
-    with_variants(PARAMETERS).flat_map(move |key| {
-        let old = postgres_parameters(before, &key);
-        let new =
-            postgres_parameters(after, &key).into_iter().filter(move |(name, value)| old.get(name) != Some(value));
-        new.map(move |(name, value)| (key.clone(), name, value))
-    })
-}
-
-fn postgres_parameters(document: &Value, key: &str) -> Map<String, Value> {
-    document["postgresql"][key].as_object().cloned().unwrap_or_default()
-}
-
 fn without_parameters(document: &Value) -> Map<String, Value> {
     let mut document = document.as_object().cloned().unwrap_or_default();
     // The section exists in both documents then, so that its settings are compared one by one.
@@ -267,6 +196,8 @@ pub(crate) fn missing_setting(document: &Map<String, Value>, path: &str) -> Opti
 #[cfg(test)]
 mod tests {
     use super::*;
+    use pgherd_answers::view::unusable::{rejected_by_patroni, unusable_settings};
+    use pgherd_config::TimingLimits;
     use serde_json::json;
 
     fn map(value: Value) -> Map<String, Value> {

@@ -144,7 +144,8 @@ async fn early_failure(
     let program = program.args(["-c", &format!("data_directory={data_dir}"), "-C", "shared_memory_size"]);
     let finished = program.limit(LIMIT).run(cancel).await.ok()?;
     let message = |level: &str| Some(finished.stderr.lines().find_map(|line| line.split_once(level))?.1);
-    let fatal = message("FATAL:  ")?;
+    // The server reports too few connections under its own name, without a level.
+    let fatal = message("FATAL:  ").or_else(|| message(": ").filter(|text| text.contains("must be less than")))?;
     if let Some(error) = message("LOG:  ").filter(|_| fatal.ends_with("contains errors")) {
         return Some(error.replace(&data_dir, &inner.installation.data_dir().display().to_string()));
     }

@@ -83,6 +83,9 @@ async fn a_different_setting_is_found(cluster: &mut Cluster, member: usize) {
     run(cluster, 0, &["reload", "e2e", &name, "--force"]);
     let agrees = async || cluster.ctl(&["check", "--only", "settings"]).status.success();
     cluster.until("the same settings", LONG, agrees).await;
+    cluster.reconfigure(member, |document| document["name"] = json!(null));
+    run(cluster, 1, &["reload", "e2e", &name, "--force"]);
+    cluster.reconfigure(member, |document| document["name"] = json!(name));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -22,6 +22,14 @@ async fn too_much_memory_stops_no_server_and_is_named_as_the_cause() {
     cluster.start(1);
     cluster.wait_healthy(LONG).await;
     let servers = [0, 1].map(|i| cluster.postmaster(i).unwrap());
+    // PostgreSQL 14 has removed the last one.
+    for setting in ["superuser_reserved_connections=5000", "operator_precedence_warning=on"] {
+        let (name, edited) =
+            (setting.split('=').next().unwrap(), cluster.ctl(&["edit-config", "-p", setting, "--yes"]));
+        assert!(edited.status.code() == Some(9) && stderr(&edited).contains(name), "{edited:?}");
+        assert!(stdout(&cluster.ctl(&["doctor"])).contains(name));
+        cluster.run_ctl(&["edit-config", "e2e", "--undo", "--yes"]);
+    }
     cluster.run_ctl(&["edit-config", "e2e", "-p", "shared_buffers=8000GB", "--yes"]);
     let is_pending = async || cluster.run_ctl(&["list"]).contains("shared_buffers");
     cluster.until("a pending restart", LONG, is_pending).await;

@@ -14,6 +14,7 @@ use crate::plan::overrides::overridable;
 use crate::plan::targets::listed;
 use crate::{Context, CtlError, Exit};
 use pgherd_answers::answers::servers::{wrong_access_rules, wrong_parameters};
+use pgherd_answers::view::unusable::is_of_other_version;
 use pgherd_answers::view::{ClusterTiming, ServerReports};
 use pgherd_api::server_health::ServerHealth;
 use pgherd_cluster::tags::as_boolish;
@@ -72,11 +73,28 @@ pub(super) async fn verified(
     if let Some(wrong) = wrong_rules.or_else(|| wrong_parameters(cluster, &now, is_changed)) {
         return Err(CtlError::new(wrong.text).with_exit(Exit::Partly).next(wrong.next.unwrap_or_default()));
     }
+    if let Some((member, name)) = left_out(&expected, &now) {
+        let error = CtlError::new(format!("the change is stored, but PostgreSQL of {member} has no parameter {name}"));
+        let next = format!("keep it for an upgrade, or take it back: pgherdctl edit-config {cluster} --undo");
+        return Err(error.with_exit(Exit::Partly).next(next));
+    }
     match missing(&expected, &before, &now).as_slice() {
         [] => {}
         names => context.ui.warn(&format!("it is not known whether {} has loaded the change", listed(names)))?,
     }
     Ok(end)
+}
+
+/// The first member whose version of PostgreSQL lacks a new parameter, and that parameter.
+fn left_out<'a>(
+    expected: &'a BTreeMap<MemberName, Expected>,
+    now: &ServerReports,
+) -> Option<(&'a MemberName, &'a str)> {
+    expected.iter().find_map(|(member, expected)| {
+        let health = &now.get(member)?.as_ref().ok()?.health;
+        let mut set = expected.parameters.iter().filter_map(|(name, value)| Some((name.as_str(), value.as_ref()?)));
+        Some((member, set.find(|(name, value)| is_of_other_version(health, name, value))?.0))
+    })
 }
 
 /// The members that have answered before the change, and are not known to have loaded it by now.
