@@ -24,6 +24,9 @@ mod tests {
         for (words, command) in all_commands(&Cli::clap(Personality::Pgherdctl)) {
             let reports = command.get::<Features>().is_some_and(|features| features.reports);
             assert!(!reports || listed_role(&words).is_some(), "{words}");
+            // Such a command goes on without its output, unless that is its result.
+            let is_change = listed_role(&words) > Some(Look) || ["fleet create", "fleet recover"].contains(&&*words);
+            assert!(!is_change || reports != ["invite", "clone"].contains(&&*words), "{words}");
         }
         let commands = ["restore-point", "upgrade --back", "invite --list", "login list"];
         assert_eq!(commands.map(listed_role), [Some(Operate), Some(Administer), Some(Look), None]);

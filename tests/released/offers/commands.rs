@@ -1,7 +1,9 @@
 //! The command lines, with all that the help hides, and the exit codes.
 
 use clap::{Arg, ArgAction, Command, CommandFactory};
+use pgherd::ctl::answers::condition::Condition;
 use pgherd::ctl::{Cli, Exit, Personality};
+use pgherd::io::failure::{Failure, FailureKind};
 
 use super::{Offer, REQUIRES};
 
@@ -16,6 +18,7 @@ pub(super) fn command_lines() -> Offer {
         program.build();
         add_command(&mut offer, program.get_name(), &program);
     }
+    offer.add("conditions of pgherdctl wait", "--for", Condition::WORDS);
     offer
 }
 
@@ -65,6 +68,9 @@ pub(super) fn exit_codes() -> Offer {
     for (exit, _) in Exit::TABLE {
         offer.add("pgherdctl", exit.word(), [exit.code()]);
         offer.add("pgherdctl check", exit.word(), [exit.plugin_code()]);
+    }
+    for kind in [FailureKind::Usage, FailureKind::Denied, FailureKind::Unreachable, FailureKind::Unfinished] {
+        offer.add("pgherd", &format!("{kind:?}").to_lowercase(), [Failure::new("").of_kind(kind).code()]);
     }
     offer
 }

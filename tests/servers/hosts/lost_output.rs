@@ -6,8 +6,10 @@ use std::process::Stdio;
 use super::lab::{self, CLUSTER, Lab, text};
 use crate::support::network::{address, shell};
 
+const SUBSCRIPTIONS: &str = "SELECT subname, subenabled, subsynccommit FROM pg_subscription";
+
 /// Each change, and a command whose output differs afterwards. SQL runs on the leader, and with `2:` on host 2.
-const CHANGES: [(&str, &str); 24] = [
+const CHANGES: [(&str, &str); 29] = [
     ("edit-config -p work_mem=7MB", "show-config"),
     ("edit-config --undo", "show-config"),
     ("pause --wait", "show-config"),
@@ -29,6 +31,11 @@ const CHANGES: [(&str, &str); 24] = [
     ("recover --table t --to-name here --into earlier", "SELECT to_regclass('earlier.t')"),
     ("restore demo --to-name here --wait", "SELECT to_regclass('earlier.t')"),
     ("rotate authority --wait", "SELECT rolpassword FROM pg_authid ORDER BY 1"),
+    ("link create demo shop --from postgresql://postgres@SOURCE/shop --password-file DIR/source", SUBSCRIPTIONS),
+    ("link refresh demo shop --fast", SUBSCRIPTIONS),
+    ("link refresh demo shop --safe", SUBSCRIPTIONS),
+    ("link cutover demo shop --no-way-back --accept rows --accept superusers", SUBSCRIPTIONS),
+    ("link drop demo shop", "link list -f json|shop"),
     ("leave demo host2", "SELECT application_name FROM pg_stat_replication"),
     ("demote-cluster --restore-command false", "show-config"),
     ("promote-cluster", "show-config"),
@@ -49,6 +56,16 @@ fn full_disk() -> Stdio {
     File::create("/dev/full").unwrap().into()
 }
 
+/// Starts a cluster on host 3 as the source of a link.
+fn start_source(lab: &mut Lab, password_file: &str) {
+    lab.start(2, &["init", CLUSTER, "--address", &address(2)]);
+    lab.succeeds(2, &["edit-config", "-p", "wal_level=logical", "--yes"]);
+    lab.succeeds(2, &["restart", CLUSTER, "--force", "--wait"]);
+    lab.succeeds(2, &["psql", "--", "-c", "CREATE DATABASE shop"]);
+    lab.succeeds(2, &["psql", "-d", "shop", "--", "-c", "CREATE TABLE t (id int PRIMARY KEY)"]);
+    std::fs::write(password_file, lab.password(2)).unwrap();
+}
+
 fn every_change_is_made(output: fn() -> Stdio) {
     lab::run(|lab| {
         let dir = lab.dir(0).with_file_name("files").display().to_string();
@@ -61,6 +78,7 @@ fn every_change_is_made(output: fn() -> Stdio) {
         lab.start(1, &["join", &address(0), "--token", token]);
         observe(lab, "CREATE TABLE t AS SELECT 1");
         lab.succeeds(0, &["backup", "create"]);
+        start_source(lab, &format!("{dir}/source"));
         // The output of these commands is their result.
         for words in [&["invite"][..], &["clone", CLUSTER, "copy", "--to-end"]] {
             let lost = lab.ctl_command(0, words).stdout(full_disk()).output().unwrap();
@@ -69,7 +87,8 @@ fn every_change_is_made(output: fn() -> Stdio) {
         let mut wrong = Vec::new();
         for (change, probe) in CHANGES {
             lab.ctl(0, &["wait", "--for", "healthy", "--timeout", "10"]);
-            let (before, change) = (observe(lab, probe), change.replace("DIR", &dir) + " --yes");
+            let (before, change) =
+                (observe(lab, probe), change.replace("DIR", &dir).replace("SOURCE", &address(2)) + " --yes");
             let mut command = lab.ctl_command(0, &Vec::from_iter(change.split(' ')));
             let status = command.stdout(output()).stderr(output()).status().unwrap();
             let is_made = status.success() && observe(lab, probe) != before;
