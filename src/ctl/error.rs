@@ -159,7 +159,7 @@ impl CtlError {
                 "check that the endpoints are right (-d, or the DCS section of the configuration file) and answer"
             }
             DcsError::Denied { .. } => "check the DCS user, its password and its permissions",
-            DcsError::Refused { .. } => "see the log of the DCS",
+            DcsError::Refused { .. } => "see the log of the DCS; if it is full: pgherdctl runbook dcs-down",
             DcsError::Config(_) => "correct the DCS section of the configuration file, or use -d",
         };
         let exit = match &error {

@@ -122,7 +122,8 @@ fn of_error(facts: &Facts<'_>, part: &Part, row: &Row, error: &str) -> Option<St
 /// What ends an error of pgBackRest or another `archive_command` on this member.
 pub(super) fn of_archive_error(member: &str, error: &str) -> Option<Step> {
     if error.contains("Permission denied") {
-        return Some(Step::say("give the files of the repository back to the user of PostgreSQL, with chown -R"));
+        let files = format!("the repository, and the directory DATA_DIR.pgbackrest on {member},");
+        return Some(Step::say(format!("give {files} back to the user of PostgreSQL, with chown -R")));
     }
     let (_, stanza) = error.split_once("stop file exists for ")?;
     let stanza = stanza.strip_prefix("stanza ").and_then(|it| it.split(' ').next()).map(|it| format!("--stanza={it}"));

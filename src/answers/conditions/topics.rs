@@ -75,7 +75,8 @@ impl Health {
         let advised = if self.is_present(worst) { std::slice::from_ref(worst) } else { conditions };
         let mut steps = Vec::from_iter(advised.iter().flat_map(|condition| self.steps(condition)));
         steps.dedup();
-        let next = Vec::from_iter(steps.iter().map(Step::inline)).join("; ");
+        // A line that is pasted into a shell must run only its first step.
+        let next = Vec::from_iter(steps.iter().map(Step::inline)).join("; next: ");
         let finding = HealthFinding::new(worst.kind.topic, worst.severity, text).next(next);
         let conditions = conditions.iter().map(|condition| self.entry(condition)).collect();
         Some(HealthFinding { conditions, ..finding.caused_by(Some(worst.runbook)) })

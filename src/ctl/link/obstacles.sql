@@ -55,6 +55,10 @@ UNION ALL SELECT text, next, NULL, NULL FROM (
     UNION SELECT 'with array_nulls = off, the copy would turn NULL in arrays into text', format('ALTER DATABASE %I RESET array_nulls', datname)
         FROM pg_db_role_setting JOIN pg_database d ON d.oid = setdatabase, unnest(setconfig) setting
         WHERE datname = current_database() AND setrole = 0 AND setting ~* '^array_nulls=(of|f|n|0)'
+    UNION SELECT 'with xmloption = document, the copy would refuse fragments of XML', format('ALTER DATABASE %I RESET xmloption', datname)
+        FROM pg_db_role_setting JOIN pg_database d ON d.oid = setdatabase, unnest(setconfig) setting
+        WHERE datname = current_database() AND setrole = 0 AND lower(setting) = 'xmloption=document'
+        AND EXISTS (SELECT FROM pg_attribute WHERE atttypid IN ('xml'::regtype, 'xml[]'::regtype))
     -- The subscriber gets this setting, and its copy would convert the text a second time.
     UNION SELECT format('with %s, the copy would garble all characters beyond ASCII', setting), format('ALTER DATABASE %I RESET client_encoding', datname)
         FROM pg_db_role_setting JOIN pg_database d ON d.oid = setdatabase, unnest(setconfig) setting

@@ -56,7 +56,14 @@ pub(crate) fn write_config(config: &PostgresConfig) -> Result<(), PgError> {
         None => None,
     };
     let text = text(config, &backup.stanza, engine, key.as_deref().map(str::trim));
-    backup_job::write_files(&config.data_dir, backup, &BackupConfig::pgbackrest_file(&config.data_dir), &text)
+    backup_job::write_files(&config.data_dir, backup, &BackupConfig::pgbackrest_file(&config.data_dir), &text)?;
+    // Otherwise the first pgBackRest creates this directory, which may be one that an operator runs as root.
+    let path = lock_path(&config.data_dir);
+    fs::create_dir_all(&path).map_err(|source| PgError::Io { path, source })
+}
+
+fn lock_path(data_dir: &str) -> String {
+    format!("{}/lock", BackupConfig::directory(data_dir))
 }
 
 fn text(config: &PostgresConfig, stanza: &str, engine: &PgBackRestConfig, key: Option<&str>) -> String {
@@ -85,7 +92,7 @@ fn text(config: &PostgresConfig, stanza: &str, engine: &PgBackRestConfig, key: O
     // Newer versions write errors to standard output by default, which contains the backups as JSON.
     set("log-level-stderr", "warn");
     set("log-level-file", "off");
-    set("lock-path", &format!("{directory}/lock"));
+    set("lock-path", &lock_path(&config.data_dir));
     set("spool-path", &format!("{directory}/spool"));
     lines.push(format!("[{stanza}]"));
     let mut set = |name: &str, value: &str| lines.push(format!("pg1-{name}={value}"));

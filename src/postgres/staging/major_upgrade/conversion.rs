@@ -150,7 +150,10 @@ impl Conversion<'_> {
         let files = report_files(&[&self.new, &self.runtime_dir]);
         let listed: Vec<&str> = files.iter().flat_map(|(_, text)| text.lines()).map(str::trim).collect();
         let listed = if listed.is_empty() { String::new() } else { format!(" ({})", listed.join(", ")) };
-        let statement = || failed_statement(&programs::logs(&[&self.new, &self.runtime_dir], "pg_upgrade_"));
+        let statement = || {
+            let logs = programs::logs(&[&self.new, &self.runtime_dir], "pg_upgrade_");
+            failed_statement(&logs).or_else(|| failed_dump(&logs))
+        };
         // `pg_upgrade` only points to the log of a server that does not start, which is deleted with the new cluster.
         let start = || {
             let logs = programs::logs(&[&self.new, &self.runtime_dir], "pg_upgrade_server");
@@ -191,6 +194,16 @@ fn failed_statement(logs: &str) -> Option<String> {
     Some(format!("{database}{}: {why}", last("pg_restore: creating ").unwrap_or("its schema")))
 }
 
+/// The error with which `pg_dump` has failed to read the old schema.
+fn failed_dump(logs: &str) -> Option<String> {
+    let why = logs.lines().find_map(|line| line.strip_prefix("pg_dump: error: ")?.split_once("ERROR:"))?.1.trim();
+    let step = match why.contains("no equivalent in encoding") {
+        true => "; find the database with `\\drds` in psql, and run ALTER DATABASE … RESET client_encoding",
+        false => "",
+    };
+    Some(format!("pg_dump cannot read a schema: {why}{step}"))
+}
+
 /// Checks that a shell takes the text as one word. `pg_upgrade` passes settings through two shells.
 fn plain(setting: &str) -> Result<&str, PgError> {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "_./@%+=:,-".contains(c);
@@ -225,6 +238,8 @@ mod tests {
                     pg_restore: creating DATABASE \"b\"\npg_restore: creating TABLE \"public.t\"\n\
                     pg_restore: error: could not execute query: ERROR:  no such type\n";
         assert_eq!(failed_statement(logs).unwrap(), "database b: TABLE \"public.t\": no such type");
+        let logs = "pg_dump: error: FATAL:  terminating\npg_dump: error: query failed: ERROR:  out of memory\n";
+        assert_eq!(failed_dump(logs).unwrap(), "pg_dump cannot read a schema: out of memory");
     }
 
     #[test]

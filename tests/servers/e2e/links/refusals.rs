@@ -6,7 +6,7 @@ use crate::views::wait_named;
 use pgherd::ctl::conditions::logical::SUBSCRIPTION_FAILS;
 
 /// Objects of the source, and what `link create` says about them.
-const OBSTACLES: [(&str, &str); 14] = [
+const OBSTACLES: [(&str, &str); 15] = [
     ("CREATE VIEW bad.v AS SELECT; ALTER VIEW bad.v OWNER TO admin", "CREATE ROLE admin SUPERUSER;"),
     (
         "CREATE COLLATION pg_catalog.rare (LOCALE = 'C'); CREATE TABLE bad.r (t text COLLATE rare)",
@@ -19,6 +19,10 @@ const OBSTACLES: [(&str, &str); 14] = [
         "bad.h has the trigger t",
     ),
     ("ALTER DATABASE shop SET array_nulls = off", "RESET array_nulls;"),
+    (
+        "CREATE TABLE bad.fragments (i int PRIMARY KEY, x xml); ALTER DATABASE shop SET xmloption = document",
+        "RESET xmloption;",
+    ),
     ("CREATE TABLE bad.a (i int)", "bad.a has no key"),
     ("CREATE TABLE bad.b (i int PRIMARY KEY DEFERRABLE)", "bad.b has no key"),
     ("CREATE TABLE bad.c (i int PRIMARY KEY); ALTER TABLE bad.c REPLICA IDENTITY NOTHING", "bad.c has no key"),
