@@ -28,7 +28,7 @@ pub fn read(value: &Value, agents: &[&str]) -> Declaration {
     Declaration { roles, databases, refused }
 }
 
-/// The same for a member of a Citus cluster, in which all groups would have to agree.
+/// Refuses every declaration on a member of a Citus cluster, because all groups would need the same objects.
 pub(super) fn read_with_citus(value: &Value) -> Declaration {
     let why = "has no effect in a Citus cluster; use SQL on the coordinator";
     let refused = (!read(value, &[]).is_empty()).then(|| (DECLARED.to_owned(), why.to_owned()));

@@ -141,8 +141,8 @@ impl Run {
 }
 
 impl Runs {
-    /// Ends the runs of killed commands that a client has ended in its copy of the key. Each command does that for a
-    /// run in its way, whatever its role. `is_silent` returns whether this member has seen the renewals of a run stop.
+    /// Ends each run that the client has marked as ended in `proposed` and whose command was killed. A client of any
+    /// role may end such a run. `is_silent` returns true if this member has seen that the run is no longer renewed.
     pub fn give_up(&mut self, proposed: &Self, is_silent: impl Fn(&Run) -> bool) {
         for run in proposed.iter() {
             let is_left = self.get(&run.id).is_some_and(|known| known.owner.is_none() && is_silent(known));

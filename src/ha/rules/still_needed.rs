@@ -1,5 +1,7 @@
-//! Members that are stopped in any number and order leave a leader: a member postpones its stop while those that stay
-//! could not elect one without it. Meanwhile the usual rules decide, so the member votes, and leads if no other may.
+//! Postpones the shutdown of a member while the remaining members could not elect a leader without it.
+//!
+//! The other rules keep running during the wait. The member votes in elections, and is promoted if no remaining member
+//! takes the leader key.
 
 use crate::context::{Context, Flow, PASS, RuleResult};
 use crate::decision::Task;
