@@ -42,7 +42,8 @@ help:
 	@echo 'make book          the manual, in target/book'
 	@echo 'make install       installs both below PREFIX (/usr/local), or into DESTDIR'
 	@echo 'make package       deb, RPM and archive; GLIBC=2.31: also for older systems'
-	@echo 'make image         a container image; IMAGE=name, PG_MAJORS="15 17"'
+	@echo 'make image         a container image; IMAGE=name, PG_MAJORS="15 17",'
+	@echo '                   EXTENSIONS="postgis-3 repack"'
 
 # Incremental compilation would make the first build longer.
 demo: setup-demo
@@ -93,8 +94,10 @@ fmt:
 
 lint: setup-test
 	$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
-	shellcheck .ci/debian-postgresql .ci/debian-program .ci/in-memory .ci/newest .ci/released .ci/run
-	target/venv/bin/ruff check --quiet --no-cache --line-length 120 tests/fixtures/applications tests/released
+	shellcheck .ci/debian-postgresql .ci/debian-program .ci/in-memory .ci/newest .ci/released .ci/run \
+	  deploy/container/build tests/fixtures/nodes/image tests/fixtures/nodes/nodes
+	target/venv/bin/ruff check --quiet --no-cache --line-length 120 tests/fixtures/applications tests/released \
+	  tests/fixtures/nodes
 	/usr/bin/mypy --strict --ignore-missing-imports --cache-dir target/mypy tests/fixtures/applications/pool.py \
 	  tests/released/library.py
 	target/venv/bin/cfn-lint deploy/aws/fleet.yml

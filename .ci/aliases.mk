@@ -9,7 +9,7 @@ test-large: FILTER = test(e2e::large::)
 test-links: FILTER = test(links::)
 test-postgresql-19: FILTER = test(postgresql_19)
 test-sites: FILTER = test(two_sites)
-test-statefulset: FILTER = test(container::a_statefulset_replaces_its_pods)
+test-statefulset: FILTER = test(container::kubernetes::)$(if $(NAME), & test(/$(NAME)/))
 test-systemd: FILTER = test(hosts::systemd::) - test(fleet::)
 test-updates: FILTER = test(hosts::updates::)
 test-upgrade: FILTER = test(e2e::upgrade) - test(postgresql_19)
@@ -24,7 +24,7 @@ $(ALIASES): setup-test
 
 test-citus: setup-citus
 test-container: setup-container $(if $(PROGRAMS),,build)
-test-statefulset: setup-statefulset $(if $(PROGRAMS),,build)
+test-statefulset: setup-statefulset setup-released $(if $(PROGRAMS),,build)
 test-postgresql-19: setup-postgresql-19
 test-updates: setup-released
 

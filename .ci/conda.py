@@ -1,12 +1,12 @@
-"""Installs programs for the tests from conda-forge that Debian does not have: other versions of PostgreSQL, the API
-server of Kubernetes with its controllers and scheduler, actionlint, mdBook, and the object store SeaweedFS. OpenSSH's
-server comes from there, too: Debian's package would start it on port 22.
+"""Installs programs for the tests from conda-forge that Debian does not have: other versions of PostgreSQL,
+Kubernetes, Helm, actionlint, mdBook, and the object store SeaweedFS. OpenSSH's server comes from there, too: Debian's
+package would start it on port 22.
 
 conda.txt has the exact packages with their checksums, so that only its changes can change the results of the tests.
 Each version gets its own directory in /var/cache/pgherd for root, else in pgherd below $XDG_CACHE_HOME (or ~/.cache).
 It is kept until its packages in conda.txt change.
 
-  target/venv/bin/python3 .ci/conda.py [NAME]   installs what is missing; with NAME, for example `kubernetes`, only that
+  target/venv/bin/python3 .ci/conda.py [NAME]   installs what is missing; with NAMEs, for example `helm`, only these
   target/venv/bin/python3 .ci/conda.py --lock   writes conda.txt anew, with the newest releases of the versions below
 """
 
@@ -34,15 +34,25 @@ PROGRAMS = {
     "postgresql/18": "postgres --version",
     "kubernetes/1.20": "kube-apiserver --version",
     "kubernetes/1.34": "kube-apiserver --version",
+    "kubelet/1.34": "kubelet --version",
+    "kubectl/1.34": "kubectl version --client",
+    "coredns/1": "coredns -version",
+    "helm/3": "helm version",
+    "helm/4": "helm version",
     "actionlint/1.7": "actionlint --version",
     "mdbook/0.5": "mdbook --version",
     "openssh/10": "sshd -V",
     "seaweedfs/4": "weed version",
 }
+# Only the tests with nodes of Kubernetes need these, so they are installed only if they are named.
+ON_REQUEST = {"kubelet/1.34", "kubectl/1.34", "coredns/1", "helm/3"}
 # The conda packages with another name than their directory.
-PACKAGES = {"kubernetes": "kubernetes-server"}
-# Packages that others require, but whose programs the tests do not start: kubelet, kubeadm and kube-proxy.
-UNUSED = {"kubernetes-node"}
+PACKAGES = {
+    "kubernetes": "kubernetes-server",
+    "kubelet": "kubernetes-node",
+    "kubectl": "kubernetes-client",
+    "helm": "kubernetes-helm",
+}
 
 
 def say(text):
@@ -69,9 +79,11 @@ async def lock():
     lines = {}
     for directory in PROGRAMS:
         name, version = directory.split("/")
-        spec = f"{PACKAGES.get(name, name)}={version}"
-        for record in await rattler.solve([CHANNEL], [spec], **options):
-            if record.name.normalized not in UNUSED:
+        name = PACKAGES.get(name, name)
+        # The parts of Kubernetes require each other, but each has a directory of its own.
+        others = set(PACKAGES.values()) - {name}
+        for record in await rattler.solve([CHANNEL], [f"{name}={version}"], **options):
+            if record.name.normalized not in others:
                 package = f"{record.subdir}/{record.file_name} {record.sha256.hex()}"
                 lines.setdefault(package, []).append(directory)
     LOCK.write_text("".join(f"{package} {' '.join(lines[package])}\n" for package in sorted(lines)))
@@ -114,8 +126,8 @@ def install(directory, lines, downloads):
 
 
 def main():
-    wanted = sys.argv[1] if len(sys.argv) > 1 else ""
-    if wanted == "--lock":
+    wanted = tuple(sys.argv[1:])
+    if wanted == ("--lock",):
         return asyncio.run(lock())
     if platform.machine() != "x86_64":
         return say("conda.txt is for x86_64 only: the tests of Kubernetes and other PostgreSQL versions fail here")
@@ -125,7 +137,8 @@ def main():
         lines = [line for line in packages if directory in line.split()]
         installed = cache() / directory / LOCK.name
         is_current = installed.is_file() and files(installed.read_text().splitlines()) == files(lines)
-        if directory.startswith(wanted) and not is_current:
+        is_wanted = directory.startswith(wanted) if wanted else directory not in ON_REQUEST
+        if is_wanted and not is_current:
             missing[directory] = lines
     if not missing:
         return None
@@ -144,7 +157,7 @@ def main():
             program, *arguments = PROGRAMS[directory].split()
             command = [cache() / directory / "bin" / program, *arguments]
             user = {"user": "postgres", "group": "postgres", "extra_groups": []} if os.geteuid() == 0 else {}
-            if subprocess.run(command, stdout=subprocess.DEVNULL, **user).returncode != 0:
+            if subprocess.run(command, stdout=subprocess.DEVNULL, env={}, **user).returncode != 0:
                 sys.exit(f"setup: {directory} does not run on this machine: try {' '.join(map(str, command))}")
 
 

@@ -28,15 +28,6 @@ const OLDEST: &str = "1.20";
 /// The published role for members.
 const ROLE: &str = include_str!("../../deploy/kubernetes/rbac.yml");
 
-/// Option of [`Server::start_with`]: pods get a token of their service account. They have to wait until the controllers
-/// have created it, so this needs `kube-controller-manager`.
-pub const WITH_TOKENS: &[&str] = &["--enable-admission-plugins", "ServiceAccount"];
-
-/// A program of Kubernetes, for example `kube-apiserver`.
-pub fn program(name: &str) -> Option<PathBuf> {
-    program_of(VERSION, name)
-}
-
 fn program_of(version: &str, name: &str) -> Option<PathBuf> {
     let path = cache().join("kubernetes").join(version).join("bin").join(name);
     let what = format!("{name} {version}");
@@ -165,15 +156,6 @@ impl Server {
     /// Path of a kubeconfig with all permissions.
     pub fn admin_kubeconfig(&self) -> String {
         self.dir.path().join("admin").display().to_string()
-    }
-
-    /// Options with which `kube-controller-manager` creates the tokens of service accounts.
-    pub fn token_options(&self) -> [String; 2] {
-        let path = |name: &str| self.dir.path().join(name).display().to_string();
-        [
-            format!("--service-account-private-key-file={}", path("accounts.key")),
-            format!("--root-ca-file={}", path("certificates/apiserver.crt")),
-        ]
     }
 
     /// Creates a namespace in which members have the published role.
@@ -343,12 +325,10 @@ fn spawn(version: &str, dir: &TempDir, port: u16, etcd: &str, options: &[&str]) 
         .args(["--service-account-key-file", &file("accounts.pub")])
         .args(["--service-account-signing-key-file", &file("accounts.key")])
         .args(["--service-cluster-ip-range", "10.0.0.0/24", "--authorization-mode", "RBAC"])
+        // Otherwise pods would wait for tokens that no controller creates.
+        .args(["--disable-admission-plugins", "ServiceAccount"])
         .args(options)
         .stdin(Stdio::null());
-    if options != WITH_TOKENS {
-        // Otherwise pods would wait for tokens that no controller creates.
-        command.args(["--disable-admission-plugins", "ServiceAccount"]);
-    }
     match std::fs::File::options().create(true).append(true).open(file("log")) {
         Ok(log) => command.stdout(Stdio::null()).stderr(log),
         Err(_) => command.stdout(Stdio::null()).stderr(Stdio::null()),

@@ -2,24 +2,25 @@
 //! writable root file system. A dead container is replaced by an empty one, a stopped leader hands over, and witnesses
 //! depose a killed one.
 //!
-//! `make test-statefulset` runs the manifests for Kubernetes, with its API server, controllers and scheduler.
-//!
-//! Each test starts itself again in its own namespaces. When that process exits or is killed, the kernel removes all
-//! processes and mounts of the containers. Images and volumes are in a directory below `target/tmp`, which is
+//! The test starts itself again in its own namespaces. When that process exits or is killed, the kernel removes all
+//! processes and mounts of the containers. The volumes are in a directory below `target/tmp`, which is
 //! removed, too. The logs in `target/tmp/container-logs` are kept until the next run.
+//!
+//! [`kubernetes`] runs the same image in pods.
 
 #![allow(clippy::print_stdout, reason = "progress and figures")]
 
-mod kubelet;
+mod image;
+mod kubernetes;
 mod podman;
-mod statefulset;
 
 use std::fs;
 use std::time::{Duration, Instant};
 
 use crate::support::prerequisites::free_port;
 use crate::support::wait::Wait;
-use podman::{IMAGE, Network, build_image, end_of_log, in_namespaces, limited, log, podman, print_time, run, state};
+use image::IMAGE;
+use podman::{build_image, end_of_log, in_namespaces, limited, log, podman, print_time, run, state};
 use serde_json::{Value, json};
 
 const MEMBERS: [&str; 3] = ["a", "b", "c"];
@@ -241,11 +242,5 @@ fn story() {
 #[test]
 #[ignore = "release: needs podman and an optimized build"]
 fn members_run_in_containers() {
-    in_namespaces(Network::Host, story);
-}
-
-#[test]
-#[ignore = "release: needs podman and an optimized build"]
-fn a_statefulset_replaces_its_pods() {
-    in_namespaces(Network::Own, statefulset::story);
+    in_namespaces(story);
 }

@@ -6,9 +6,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
-use nix::sys::resource::{Resource, getrlimit};
 use nix::unistd::geteuid;
 use tokio::signal::unix::{SignalKind, signal};
+
+use super::image::{FIXTURES, IMAGE, programs};
+use crate::support::prerequisites::cache;
 
 /// Set for the process that runs in its own namespaces.
 const INSIDE: &str = "PGHERD_TEST_INSIDE";
@@ -27,25 +29,12 @@ const FIRST_PROCESS: &str = r#"
     exit "$status"
 "#;
 
-/// Settings of podman that do not depend on systemd. `runc` also supports hosts with both versions of cgroups.
-const ENGINE: &str = r#"
-    [containers]
-    default_sysctls = []
-    log_driver = "k8s-file"
-    [engine]
-    cgroup_manager = "cgroupfs"
-    events_logger = "file"
-    runtime = "runc"
-"#;
-
-pub(crate) const IMAGE: &str = "localhost/pgherd:test";
-
 /// A path in cargo's directory for files of tests.
 pub(crate) fn path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_TARGET_TMPDIR")).join(name)
 }
 
-/// The directory for images, volumes and settings, which is removed at the end.
+/// The directory for containers, volumes and settings, which is removed at the end.
 pub(crate) fn state() -> PathBuf {
     path("container")
 }
@@ -82,52 +71,24 @@ pub(crate) fn podman(arguments: &[&str]) -> String {
     run("podman", limited(120, "podman").args(arguments))
 }
 
-/// Builds the image as `make image` does. Its base comes from Debian's packages instead of a registry.
 pub(crate) fn build_image() {
-    let repository = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let text = fs::read_to_string(repository.join("deploy/container/Containerfile")).unwrap();
-    let base = text.lines().find_map(|line| line.strip_prefix("ARG BASE=")).unwrap();
-    let archive = format!("/var/cache/pgherd/{}.tar", base.replace(':', "-"));
-    assert!(Path::new(&archive).exists(), "{archive} is missing: run `.ci/setup container`");
-    podman(&["import", "--quiet", &archive, base]);
-
-    // By default, podman raises these limits, which not every root may do. -1 means unlimited.
-    let limit = |name: &str, resource: Resource| {
-        let hard = getrlimit(resource).unwrap().1.cast_signed();
-        format!("--ulimit={name}={hard}:{hard}")
-    };
-    let (files, processes) = (limit("nofile", Resource::RLIMIT_NOFILE), limit("nproc", Resource::RLIMIT_NPROC));
-    let mut build = limited(900, "bash");
-    // Process 1 has the network of the host. The output is written to the log while the image is built.
-    build.args(["-c", "exec nsenter --net=/proc/1/ns/net deploy/container/build >&2"]);
-    build.current_dir(repository).env("IMAGE", IMAGE);
-    build.env("BUILD_OPTIONS", format!("--pull=never --network=host {files} {processes}"));
-    run("build", &mut build);
+    run("build", limited(1800, &format!("{FIXTURES}/image")).arg(programs()).arg(IMAGE));
 }
 
 pub(crate) fn print_time(what: &str, since: Instant) {
     println!("{what}: {:.1} s", since.elapsed().as_secs_f64());
 }
 
-/// The network in which a story runs.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Network {
-    /// That of this host.
-    Host,
-    /// A new one without interfaces.
-    Own,
-}
-
 /// Runs the story of a test in namespaces of its own. The test starts itself again for this.
-pub(crate) fn in_namespaces(network: Network, story: fn()) {
+pub(crate) fn in_namespaces(story: fn()) {
     if std::env::var_os(INSIDE).is_none() {
-        return start_inside(&crate::support::processes::test_name(), network);
+        return start_inside(&crate::support::processes::test_name());
     }
     std::thread::spawn(end_with_parent);
     story();
 }
 
-fn start_inside(test: &str, network: Network) {
+fn start_inside(test: &str) {
     assert!(geteuid().is_root(), "containers with a memory limit need root: run this test as root");
     let lock = File::create(path("container.lock")).unwrap();
     assert!(lock.try_lock().is_ok(), "another test with containers runs in this directory");
@@ -139,21 +100,17 @@ fn start_inside(test: &str, network: Network) {
     remove(&path("container-logs"));
     fs::create_dir_all(state()).unwrap();
     fs::create_dir_all(path("container-logs")).unwrap();
-    let (engine, storage) = (state().join("containers.conf"), state().join("storage.conf"));
-    fs::write(&engine, ENGINE).unwrap();
-    let images = state().join("storage");
-    let text = format!("[storage]\ndriver = 'overlay'\nrunroot = '/run/containers/storage'\ngraphroot = {images:?}\n");
-    fs::write(&storage, text).unwrap();
+    let (engine, storage) = (format!("{FIXTURES}/containers.conf"), state().join("storage.conf"));
+    let root = state().join("storage");
+    let text = format!("[storage]\ndriver = 'overlay'\nrunroot = '/run/containers/storage'\ngraphroot = {root:?}\n");
+    let built = cache().join("images/podman");
+    fs::write(&storage, format!("{text}[storage.options]\nadditionalimagestores = [{built:?}]\n")).unwrap();
 
     // Ctrl-C ends the test inside. This process must survive it, to remove the files.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let _handler = runtime.block_on(async { signal(SignalKind::interrupt()).unwrap() });
     let mut command = Command::new("unshare");
     command.args(["--mount", "--pid", "--fork", "--kill-child", "--mount-proc", "bash", "-euc", FIRST_PROCESS]);
-    if network == Network::Own {
-        // Ports of the host do not matter here, so their lock files can be elsewhere.
-        command.args(["unshare", "--net"]).env("TMPDIR", state());
-    }
     command.arg(std::env::current_exe().unwrap()).args([test, "--exact", "--ignored", "--nocapture"]);
     command.env(INSIDE, "1").stdin(Stdio::piped());
     command.env("CONTAINERS_CONF", engine).env("CONTAINERS_STORAGE_CONF", storage);
