@@ -112,10 +112,11 @@ const ISSUE_CERTIFICATE: &str = "
 
 /// Does in the background what the resizer of a storage driver does: it reports the size that a claim requests.
 const RESIZER: &str = r#"
+    exec >resizer.log 2>&1
     for claim in pvc/data-shop-{0,1,2}; do
       kubectl wait $claim --for 'jsonpath={.spec.resources.requests.storage}=20Gi' --timeout 12m &&
         kubectl patch $claim --subresource status --patch '{"status": {"capacity": {"storage": "20Gi"}}}' &
-    done >resizer.log 2>&1"#;
+    done"#;
 
 /// An upgrade that fails: its name, its values, and a word of the reason that Helm, the hook or an event gives.
 type Mistake = (&'static str, &'static str, &'static str);
