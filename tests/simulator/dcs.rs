@@ -307,6 +307,9 @@ impl Leadership for SimDcs {
     }
 
     async fn touch_member(&self, value: &Map<String, Value>) -> Result<(), DcsError> {
+        let mut value = value.clone();
+        value.retain(|key, _| key != "leaving" || !self.servers.setups[self.index].stops_like_patroni);
+        let value = &value;
         forward!(self, touch_member(value))
     }
 

@@ -248,6 +248,7 @@ fn member(rng: &mut SeededRng) -> MemberSetup {
         tags,
         site: None,
         machine: None,
+        stops_like_patroni: false,
         cannot_rewind,
         remove_on_divergence: cannot_rewind || rng.percent(10),
         remove_on_rewind_failure,

@@ -594,6 +594,10 @@ fn rules(servers: &Arc<Servers>, index: usize, sabotage: Option<Sabotage>, proce
             process.end();
             return Decision { again: false, steps: Vec::new(), ..pgherd::ha::decide(seen, memory) };
         }
+        // An agent that has been leaving for a `ttl` postpones nothing.
+        let is_impatient = seen.is_leaving && servers.setups[index].stops_like_patroni;
+        let impatient = is_impatient.then(|| Memory { leaving_since_ms: Some(0), ..memory.clone() });
+        let memory = impatient.as_ref().unwrap_or(memory);
         let site_fault = servers.far.get().and_then(|far| far.fault);
         let mut decision = match (sabotage, site_fault) {
             (Some(sabotage), _) => sabotage.decide(seen, memory),

@@ -47,6 +47,9 @@ pub(crate) struct MemberSetup {
     pub(crate) site: Option<String>,
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) machine: Option<String>,
+    /// Like Patroni, the member announces its stop only by `nosync`, and does not postpone it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) stops_like_patroni: bool,
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) cannot_rewind: bool,
     #[serde(skip_serializing_if = "is_default")]

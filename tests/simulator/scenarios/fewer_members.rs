@@ -85,6 +85,33 @@ async fn the_stop_of_a_whole_cluster_is_not_postponed() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_last_leader_of_a_stopped_cluster_leads_alone() {
+    for mode in MODES {
+        let mut sim = settled(ClusterSetup::plain(3, 1), mode).await.unwrap();
+        let leader = sim.leader().unwrap();
+        stop(&mut sim, 3, Duration::ZERO, false).await.unwrap();
+        sim.ensure_agent(leader);
+        sim.run_until(&format!("{mode:?}: a leader"), MINUTE, |sim| sim.writable().is_some()).await.unwrap();
+        sim.check_no_lost_rows().unwrap();
+    }
+}
+
+/// Such a member may take a needed vote or the only copy with it, so it returns.
+#[tokio::test(start_paused = true)]
+async fn a_member_that_stops_like_patroni_costs_no_row_and_holds_up_no_stop() {
+    for (mode, other) in [MODES[1], MODES[4]].into_iter().flat_map(|mode| [0, 1, 2].map(|other| (mode, other))) {
+        let mut setup = ClusterSetup::plain(3, 1);
+        setup.members[other].stops_like_patroni = true;
+        let mut sim = settled(setup, mode).await.unwrap();
+        sim.run_for(Duration::from_secs(12)).await.unwrap();
+        stop(&mut sim, 2, Duration::ZERO, false).await.unwrap();
+        sim.ensure_agent(other);
+        sim.run_until(&format!("{mode:?} {other}: a leader"), MINUTE, |sim| sim.writable().is_some()).await.unwrap();
+        sim.check_no_lost_rows().unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn each_commit_leaves_the_machine_of_the_leader() {
     // With two members on each machine, every leader has a neighbour.
     for (mode, machines) in MODES[1..].iter().flat_map(|mode| [[1, 1, 2, 2], [1, 2, 1, 2]].map(|it| (*mode, it))) {

@@ -297,3 +297,22 @@ fn without_room_for_a_copy_the_former_leader_keeps_its_data_and_the_others_follo
     };
     play(story, &[(SiteFault::KeepNothing, NOT_KEPT)]);
 }
+
+#[test]
+fn a_site_keeps_a_leader_when_two_of_its_three_members_stop() {
+    for (site, gap_ms) in [(0, 0), (0, 300), (1, 0)] {
+        let story = async |pair: &mut Pair| {
+            let leader = pair.sites[site].leader().unwrap();
+            let (stopped, staying) = ([leader, (leader + 1) % 3], (leader + 2) % 3);
+            for member in stopped {
+                pair.sites[site].members[member].terminate();
+                pair.run_for(Duration::from_millis(gap_ms)).await?;
+            }
+            let have_ended = |pair: &Pair| stopped.iter().all(|member| pair.sites[site].members[*member].has_exited());
+            pair.run_until("the end of the agents", 2 * TTL, have_ended).await?;
+            let leads = |pair: &Pair| pair.sites[site].leader() == Some(staying) && pair.writes(0);
+            pair.run_until("a leader", 2 * TTL, leads).await.map(drop)
+        };
+        play(story, &[]);
+    }
+}
