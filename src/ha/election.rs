@@ -11,6 +11,7 @@ use super::context::Context;
 pub(super) use candidacy::{candidacy, has_promised, is_outdated};
 pub(super) use early_end::wait_for_lease;
 pub(super) use takeover::{could_race, failover_possible};
+pub(super) use votes::GOT_VOTE;
 
 mod awaited;
 mod candidacy;

@@ -16,7 +16,7 @@ use pgherd_config::{Dynamic, SynchronousMode};
 use super::context::Context;
 use super::decide;
 use super::decision::{Step, Verdict};
-use super::election::failover_possible;
+use super::election::{GOT_VOTE, failover_possible};
 use super::memory::{KnownCluster, Memory};
 use super::observation::{Handover, NodeConfig, Observation, Snapshot, StepOutcomes, Watchdog};
 
@@ -130,7 +130,7 @@ impl ForecastInput<'_> {
         match others.is_empty() {
             false => MemberForecast::Waits(others),
             true if self.settings.pause => MemberForecast::Unfit("maintenance mode is on".to_owned()),
-            true => MemberForecast::Unfit(match decision.notes.first() {
+            true => MemberForecast::Unfit(match decision.notes.iter().find(|note| !note.text.starts_with(GOT_VOTE)) {
                 Some(note) => note.text.clone(),
                 // The rules note every other cause. The reason of the decision is about its next step.
                 None if self.settings.synchronous_mode == SynchronousMode::Quorum => {

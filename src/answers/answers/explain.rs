@@ -255,10 +255,10 @@ impl Explainer<'_> {
         }
         let reasons = &mut explanation.reasons;
         if let Some(why) = self.silence(leader) {
-            // The keys of an agent that has failed stay in the DCS until its lease ends.
-            let ttl = self.survey.settings.ttl.as_secs();
             reasons.push(format!("the REST API of {leader}: {why}"));
-            reasons.push(format!("if its agent has failed, its lease ends within {ttl} s"));
+            let (outlook, way_out) = self.after_lease(is_cut_off);
+            reasons.extend(outlook);
+            explanation.next.extend(way_out.iter().map(Step::to_string));
         } else if worst.is_some_and(|it| [leader::LEADER_DOWN, leader::LEADER_IN_RECOVERY].contains(&it.kind)) {
             reasons.extend(self.facts.decision(leader).map(|reason| format!("the agent of {leader} says: {reason}")));
         }
@@ -271,6 +271,21 @@ impl Explainer<'_> {
         }
         reasons.push(self.failover_text(leader));
         reasons.extend(view.site_report().map(site_summary));
+    }
+
+    /// What follows if the agent of a silent leader has failed, and what an operator must do then. Its keys stay in the
+    /// DCS until its lease ends, and in Kubernetes until another member leads.
+    fn after_lease(&self, is_cut_off: bool) -> (Vec<String>, Option<Step>) {
+        if is_cut_off || !self.next.is_empty() {
+            let ttl = self.survey.settings.ttl.as_secs();
+            return (vec![format!("if its agent has failed, its lease ends within {ttl} s")], None);
+        }
+        let outlook = "if its agent has failed, the end of its lease brings no new leader".to_owned();
+        let vacancy = if self.survey.settings.pause { Vacancy::Paused } else { Vacancy::Stuck };
+        (
+            Vec::from_iter([outlook].into_iter().chain(self.obstacles())),
+            vacancy.way_out(self.survey, self.facts.target()),
+        )
     }
 
     fn host_obstacle(&self) -> Option<String> {

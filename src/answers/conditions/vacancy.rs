@@ -58,7 +58,7 @@ impl Vacancy {
     }
 
     /// `None`: the agents say what to do, or no server answers.
-    pub(super) fn way_out(&self, survey: &Survey, target: Target<'_>) -> Option<Step> {
+    pub(crate) fn way_out(&self, survey: &Survey, target: Target<'_>) -> Option<Step> {
         match self {
             Self::Failsafe(primary) => Some(Step::say(format!("check the connection between {primary} and the DCS"))),
             Self::Paused => Some(target.ctl("resume", &[])),

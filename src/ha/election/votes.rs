@@ -12,6 +12,9 @@ use super::{
     is_planned, is_recently_unlocked, limitation,
 };
 
+/// The beginning of the note about a vote.
+pub(crate) const GOT_VOTE: &str = "Got quorum vote from";
+
 /// Compares the positions. Unreachable peers do not prevent a candidacy. `is_named`: an operator has named this member,
 /// so sites and priorities do not prevent it either.
 pub(super) fn compare(
@@ -169,7 +172,7 @@ fn evaluate_peer(
         cx.reject(name, "not ahead of this node");
     }
     if votes {
-        cx.info(format!("Got quorum vote from {name}"));
+        cx.info(format!("{GOT_VOTE} {name}"));
         vote_count.votes += 1;
     }
 }

@@ -77,6 +77,7 @@ fn fill(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
             }
         };
     }
+    note_lost_data(cx, view);
     if cx.awaits(cx.memory.start.hold_until_ms) {
         return Flow::end(Line::WaitingForLeaderToBootstrap);
     }
@@ -99,6 +100,20 @@ fn fill(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
     } else {
         Line::WaitingForLeaderToBootstrap
     })
+}
+
+/// Names the ways out if the DCS has outlived the data of all members. A standby cluster copies them again by itself.
+fn note_lost_data(cx: &mut Context<'_>, view: &ClusterView) {
+    let is_empty = |member: &Member| member.name == *cx.me() || member.role() == Some(Role::Uninitialized);
+    if view.is_unlocked() && view.system_id().is_some() && !cx.in_standby_cluster() && view.members.iter().all(is_empty)
+    {
+        cx.warn(format!(
+            "the DCS knows the cluster, but no running member has its data: start a member on the old data. Only if \
+             these are lost, run `pgherdctl remove {}`; with `bootstrap.method: backup`, a member then restores, and \
+             otherwise it begins empty",
+            cx.seen.node.scope
+        ));
+    }
 }
 
 /// Whether another member has data: then the cluster exists, and the DCS has only lost its keys. A second cluster of

@@ -150,6 +150,13 @@ fn a_voter_meets_the_requirements_of_quorum_mode() {
         ForecastInput { view: &view(&["b", "c"]), settings: &quorum, answers: &answers }.member_forecasts(&gone());
     let why = "too few quorum standbys answer to rule out later commits";
     assert_eq!(chances["b"], MemberForecast::Unfit(why.to_owned()));
+
+    // One vote of two is no other reason.
+    answers.insert("c".into(), answer(1000));
+    let mut view = view(&["b", "c", "d"]);
+    view.sync.quorum = 2;
+    let chances = ForecastInput { view: &view, settings: &quorum, answers: &answers }.member_forecasts(&gone());
+    assert_eq!(chances["b"], MemberForecast::Unfit(why.to_owned()));
 }
 
 /// The reverse: the member in the forecast takes the leader key when the leader has really failed.

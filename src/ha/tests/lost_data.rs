@@ -127,3 +127,17 @@ fn a_primary_without_a_control_file_does_not_run_beside_a_leader() {
         assert_eq!(task_of(&primary.decide()), None, "in maintenance mode the operator stops it");
     }
 }
+
+#[test]
+fn the_log_names_the_ways_out_if_no_member_has_data() {
+    let empty = || cluster().unlocked().member_field("b", "role", json!("uninitialized"));
+    let all_empty = || empty().member_field("c", "role", json!("uninitialized"));
+    for (case, cluster, expected) in [
+        ("all are empty", all_empty(), true),
+        ("a stopped member has data", empty().member_field("c", "state", json!("stopped")), false),
+        ("a bootstrap runs", all_empty().with(|view| view.initialize = Some(String::new())), false),
+    ] {
+        let notes = scenario("a", cluster.build()).decide().notes;
+        assert_eq!(notes.iter().any(|note| note.text.contains("pgherdctl remove")), expected, "{case}");
+    }
+}

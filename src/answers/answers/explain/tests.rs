@@ -202,6 +202,22 @@ fn the_keys_of_a_lost_member_are_not_taken_for_its_state() {
 }
 
 #[test]
+fn a_member_that_lacks_votes_is_told_the_way_out() {
+    let quorum = set(streaming(), "synchronous_mode", json!("quorum")).with(|view| {
+        (view.sync.leader, view.sync.voters, view.sync.quorum) = (Some("a".into()), vec!["b".into(), "c".into()], 1);
+    });
+    // Kubernetes keeps the key of a lost leader.
+    for cluster in [quorum.clone(), quorum.unlocked()] {
+        let mut survey = survey([("b", 1000), ("c", 1000)], cluster);
+        survey.statuses.extend(["a", "b"].map(|name| (name.into(), Err("no answer within 2 s".to_owned()))));
+        let Explanation { reasons, next, .. } = explain(&survey, &Question::Leader, &BTreeMap::new(), 1_000);
+        let says = |text: &str| reasons.iter().any(|reason| reason.contains(text));
+        assert!(says("c cannot lead: too few quorum standbys") && !says("ends within"), "{reasons:?}");
+        assert!(next.last().unwrap().contains("failover demo --candidate c"), "{next:?}");
+    }
+}
+
+#[test]
 fn data_that_patroni_does_not_report_is_unknown() {
     let patroni = ClusterBuilder::new(&["a", "b", "c"]).member_field("b", "state", json!("stopped"));
     let explanation = explained(&Question::Member("b".into()), patroni);
