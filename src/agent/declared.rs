@@ -1,10 +1,13 @@
 //! The leader's task that creates what `postgresql.declared` names. Without a declaration, it opens no connection.
 
+mod agent_passwords;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
@@ -21,6 +24,7 @@ use pgherd_config::LocalConfig;
 use pgherd_postgres::client::connection::CONNECT_LIMIT;
 use pgherd_postgres::{PgError, Server, declared};
 
+use super::config::password_files::AgentPasswordFiles;
 use super::cycle::peers::RestPeers;
 use super::operations::AgentOperations;
 use super::shared_state::{AgentState, SharedState};
@@ -40,11 +44,17 @@ pub(super) struct DeclaredObjects {
     pub(super) server: Arc<Server>,
     pub(super) peers: Arc<RestPeers>,
     pub(super) operations: Arc<AgentOperations>,
+    pub(super) passwords: Arc<AgentPasswordFiles>,
 }
 
 impl DeclaredObjects {
-    /// Runs until the task is dropped. A reload begins a round at once.
-    pub(super) async fn run(self, mut reloads: watch::Receiver<Arc<LocalConfig>>) {
+    /// Runs until the task is dropped.
+    pub(super) async fn run(self, reloads: watch::Receiver<Arc<LocalConfig>>) {
+        tokio::join!(self.follow_declaration(reloads), self.follow_agent_passwords());
+    }
+
+    /// A reload begins a round at once.
+    async fn follow_declaration(&self, mut reloads: watch::Receiver<Arc<LocalConfig>>) {
         let (mut last, mut fitted) = (Declaration::default(), BTreeMap::new());
         let (mut due, mut pause) = (Instant::now(), TICK);
         loop {
@@ -97,6 +107,7 @@ impl DeclaredObjects {
         let is_complete =
             outcome.as_ref().is_ok_and(|it| it.changes.is_empty() && it.obstacles.is_empty() && !it.waits);
         if self.view_on_duty().is_some() {
+            self.shared.update(|state| state.fulfilled_declaration = is_complete.then(|| declaration.clone()));
             self.publish(
                 outcome
                     .map_or_else(|error| vec![failed("read its roles and databases", &error)], |done| done.obstacles),
@@ -165,9 +176,18 @@ impl DeclaredObjects {
     }
 
     async fn report_of(&self, member: &Member) -> Option<(String, DeclaredReport)> {
-        let client = self.peers.client().with_timeout(REPORT_LIMIT);
-        let response = client.get_guarded(member.api_url()?, "/server_health").await.ok()?;
-        Some((member.name.to_string(), serde_json::from_str::<ServerHealth>(&response.text).ok()?.declared?))
+        Some((member.name.to_string(), self.ask::<ServerHealth>(member, "/server_health").await?.declared?))
+    }
+
+    /// The password of the REST API may be changing together with the others.
+    async fn ask<T: DeserializeOwned>(&self, member: &Member, path: &str) -> Option<T> {
+        for client in [self.peers.client(), self.peers.newest_client()] {
+            let response = client.with_timeout(REPORT_LIMIT).get_guarded(member.api_url()?, path).await.ok()?;
+            if response.status != 401 {
+                return serde_json::from_str(&response.text).ok();
+            }
+        }
+        None
     }
 
     /// Keeps the obstacles for `GET /server_health`, and logs each failure once.

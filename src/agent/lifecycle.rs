@@ -37,6 +37,7 @@ use super::config::configuration::ConfigFiles;
 use super::config::connection_check;
 use super::config::file_watch;
 use super::config::named_files::SecretScope;
+use super::config::password_files::AgentPasswordFiles;
 use super::config::reload::{LocalSettings, ReloadableConfig};
 use super::cycle::executor::ExitReason;
 use super::cycle::failover_forecast::LastForecast;
@@ -330,7 +331,9 @@ fn start_node(
     let among_groups = citus.clone().map(|citus| AbortOnDropHandle::new(spawn::task_on(&ports.helpers, citus.run())));
     let (operations, work) =
         AgentOperations::start(server, &shared, &ports, Arc::clone(&peers), (driver, citus.clone()), stop);
+    let passwords = Arc::new(AgentPasswordFiles::new(files, server, &shared));
     let declared = DeclaredObjects {
+        passwords: Arc::clone(&passwords),
         shared: Arc::clone(&shared),
         server: Arc::clone(server),
         peers,
@@ -357,10 +360,10 @@ fn start_node(
         files: Arc::clone(files),
         postgres_log: PostgresLog::new(Arc::clone(server)),
         logins: LoginCheck::new(Arc::clone(server)),
-        server_health: ServerHealthReader::new(server, &shared),
+        server_health: ServerHealthReader::new(server, &shared, &passwords),
         shared_load: SharedLoad::default(),
         forecast: LastForecast::default(),
-        conditions: LastConditions::new(ServerHealthReader::new(server, &shared)),
+        conditions: LastConditions::new(ServerHealthReader::new(server, &shared, &passwords)),
     };
     (Arc::new(node), [work, following, prewarm, declared, leader_port].into_iter().chain(among_groups).collect())
 }

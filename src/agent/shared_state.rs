@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use pgherd_api::{FailsafeRefusal, FailsafeRequest, RoleState};
 use pgherd_cluster::backup::BackupSummary;
 use pgherd_cluster::citus::GroupsReport;
-use pgherd_cluster::declared::DeclaredObstacle;
+use pgherd_cluster::declared::{Declaration, DeclaredObstacle};
 use pgherd_cluster::hot_pages::HotPages;
 use pgherd_cluster::{
     ClusterView, Commits, InstanceState, LeaderKey, Lsn, MemberName, Role, ScheduledRestart, WalOnDisk,
@@ -134,6 +134,8 @@ pub struct AgentState {
     pub(super) groups: Option<GroupsReport>,
     /// What this leader's last round for `postgresql.declared` has left undone.
     pub(super) declared_obstacles: Vec<DeclaredObstacle>,
+    /// The declaration of that round, if it has left nothing to do.
+    pub(super) fulfilled_declaration: Option<Declaration>,
     /// The last refusals of the DCS.
     pub(crate) dcs_refusal: Option<DcsRefusal>,
     /// See [`pgherd_cluster::MemberReport::former_name`].
@@ -199,6 +201,7 @@ impl SharedState {
             is_warming: false,
             groups: None,
             declared_obstacles: Vec::new(),
+            fulfilled_declaration: None,
             former_name: None,
             dcs_refusal: None,
             unable_from: None,

@@ -2,6 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
+/// PostgreSQL's words for a wrong password, unless `lc_messages` translates them.
+pub const WRONG_PASSWORD: &str = "password authentication failed";
+
 /// A database user of a member's configuration (`postgresql.authentication`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DatabaseUser {
@@ -53,4 +56,11 @@ pub struct LoginResult {
     /// Only for `superuser`: the login needed no password, and the member has another one than its server.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_other_password: bool,
+}
+
+impl LoginResult {
+    /// Whether the server was reached, and has refused the password.
+    pub fn is_password_refused(&self) -> bool {
+        self.problem.as_ref().is_some_and(|problem| problem.contains(WRONG_PASSWORD))
+    }
 }

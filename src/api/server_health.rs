@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use pgherd_cluster::declared::DeclaredReport;
+use pgherd_cluster::declared::password::AgentPassword;
 use pgherd_cluster::upgrade::OldData;
 
 /// The answer. A status document, which Patroni sends for an unknown path, does not have these fields.
@@ -111,12 +112,22 @@ pub struct ServerHealth {
     /// `None`: this member has no `postgresql.declared`, or its agent has an earlier version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub declared: Option<DeclaredReport>,
+    /// The users of `postgresql.authentication` whose passwords follow their files, by role.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub agent_passwords: BTreeMap<String, AgentPassword>,
     /// What `postgresql.memory` comes to on this member, in megabytes. `settings` lacks what is computed from it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory_budget: Option<u64>,
     /// The parameters from the configuration that should be the same on all members. Of those that depend on the role,
     /// only two are here, with the values of a primary: `synchronous_commit` and `default_transaction_read_only`.
     pub settings: BTreeMap<String, String>,
+}
+
+impl ServerHealth {
+    /// Whether the server has the declared objects, and the passwords of this member's files.
+    pub fn is_as_declared(&self) -> bool {
+        self.agent_passwords.values().all(AgentPassword::fits) && self.declared.iter().all(DeclaredReport::is_in_force)
+    }
 }
 
 /// Another origin of a setting than the dynamic configuration.

@@ -6,6 +6,7 @@ pub mod plan;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use password::PasswordState;
 
@@ -77,6 +78,36 @@ pub struct DeclaredReport {
     pub extensions: BTreeMap<String, bool>,
     /// What a leader's last round has left undone, or why this member could not look.
     pub obstacles: Vec<DeclaredObstacle>,
+    /// This member is a primary, and has not yet found its server as `declaration` asks.
+    pub is_pending: bool,
+}
+
+impl DeclaredReport {
+    /// Whether this member knows of nothing that is left to do or to correct.
+    pub fn is_in_force(&self) -> bool {
+        let has_no_problem = self.obstacles.is_empty() && self.declaration.refused.is_empty();
+        let all_fit = self.passwords.values().all(|state| matches!(state, PasswordState::Fits { .. }));
+        !self.is_pending && has_no_problem && all_fit && self.extensions.values().all(|has_it| *has_it)
+    }
+}
+
+/// The value of each key `password` in `postgresql.declared`, at any depth. `section` is that of `postgresql`. A role
+/// or a database may have that name.
+pub fn misplaced_passwords(section: Option<&mut Value>) -> Vec<&mut Value> {
+    let (mut open, mut found) = (Vec::from_iter(section.and_then(|it| it.get_mut("declared"))), Vec::new());
+    while let Some(value) = open.pop() {
+        match value {
+            Value::Array(items) => open.extend(items),
+            Value::Object(fields) => {
+                for (key, value) in fields {
+                    let is_password = key.eq_ignore_ascii_case("password") && !value.is_object() && !value.is_null();
+                    if is_password { &mut found } else { &mut open }.push(value);
+                }
+            }
+            Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
+        }
+    }
+    found
 }
 
 /// Why the server is not as declared.

@@ -6,6 +6,7 @@
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
+use crate::declared::misplaced_passwords;
 use crate::operations::running::Run;
 use crate::operations::{MAX_NAME, Operation};
 use crate::requests::FailoverKey;
@@ -61,6 +62,7 @@ pub fn check_config(old: Option<&Map<String, Value>>, new: &Map<String, Value>) 
             "pause_until" if value.as_str().is_none_or(|text| text.len() > MAX_NAME) => {
                 return invalid("pause_until must be a time, such as 2030-01-31T04:00+01:00");
             }
+            "postgresql" => check_declared(old.and_then(|old| old.get(key)).cloned(), value.clone())?,
             _ => {}
         }
     }
@@ -68,6 +70,15 @@ pub fn check_config(old: Option<&Map<String, Value>>, new: &Map<String, Value>) 
     check_size("the configuration", size(new), old.map_or(0, size).max(MAX_CONFIG_BYTES))?;
     // This check comes last, because the commands that pair and separate sites are exempt from it alone.
     old.and_then(|old| refusal_of_edit(old, new)).map_or(Ok(()), |why| Err(DocumentRefusal::OfSites(why)))
+}
+
+/// `GET /config` needs no login. The arguments are the sections `postgresql`.
+fn check_declared(mut old: Option<Value>, mut new: Value) -> Checked {
+    let known = misplaced_passwords(old.as_mut());
+    match misplaced_passwords(Some(&mut new)).iter().all(|password| known.contains(password)) {
+        true => Ok(()),
+        false => invalid("postgresql.declared has a `password`, which others could read here; name a `password_file`"),
+    }
 }
 
 /// Guards the key `failover`.
@@ -151,6 +162,21 @@ mod tests {
 
     fn nested(levels: usize) -> Value {
         (0..levels).fold(json!(1), |inner, _| json!([inner]))
+    }
+
+    #[test]
+    fn no_new_password_is_declared() {
+        let document = |declared| Map::from_iter([("postgresql".to_owned(), json!({"declared": declared}))]);
+        let old = document(json!({"roles": {"a": {"password": "known"}}}));
+        for (declared, is_allowed) in [
+            (json!({"roles": {"a": {"password": "known"}, "b": {"password_file": "/b"}}}), true),
+            (json!({"roles": {"a": {"password": null}, "password": {}}}), true),
+            (json!({"roles": {"a": {"password": "new"}}}), false),
+            (json!({"roles": [{"name": "a", "Password": 1234}]}), false),
+            (json!({"users": {"password": {"password": "new"}}}), false),
+        ] {
+            assert_eq!(check_config(Some(&old), &document(declared.clone())).is_ok(), is_allowed, "{declared}");
+        }
     }
 
     #[test]

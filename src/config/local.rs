@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde_json::{Map, Value};
 
 use pgherd_cluster::access::AccessRole;
+use pgherd_cluster::declared::misplaced_passwords;
 use pgherd_cluster::standby_names::PLACEHOLDER;
 use pgherd_cluster::tags::{as_boolish, as_integer, is_truthy};
 use pgherd_cluster::{MemberName, Tags};
@@ -637,8 +638,11 @@ impl BootstrapConfig {
                            bootstrap.post_bootstrap script";
             section.warn("users", message);
         }
+        let mut dcs = section.section("dcs").map().cloned().unwrap_or_default();
+        // Everybody may read this document later. The key stays, so that its entry is refused and reported.
+        misplaced_passwords(dcs.get_mut("postgresql")).into_iter().for_each(|password| *password = "***".into());
         Self {
-            dcs: section.section("dcs").map().cloned().unwrap_or_default(),
+            dcs,
             method: section.text("method").unwrap_or_else(|| "initdb".to_owned()),
             initdb: section.value("initdb").cloned().unwrap_or_default(),
             pg_hba: section.texts("pg_hba").unwrap_or_default(),

@@ -58,7 +58,7 @@ pub async fn inspect(client: &Client, declaration: Declaration) -> Result<(Decla
             passwords.insert(role.clone(), state);
             files.extend(file.ok().map(|file| (role.clone(), file)));
         }
-        (DeclaredReport { declaration, passwords, extensions, obstacles: Vec::new() }, files)
+        (DeclaredReport { declaration, passwords, extensions, ..DeclaredReport::default() }, files)
     };
     spawn::blocking(compare).await.map_err(|error| PgError::Refused(error.to_string()))
 }

@@ -4,6 +4,7 @@
 //! agent runs its long operations as a task beside the loop, one at a time. [`Postgres::probe`] has a time limit and
 //! never fails as a whole.
 
+pub mod agent_passwords;
 pub mod backup;
 pub mod citus;
 pub mod client;
@@ -26,6 +27,7 @@ pub mod version_paths;
 pub mod wal;
 
 pub use server::Server;
+pub use server::skipped_wal::REMOVED_WAL_ADVICE;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -4,6 +4,7 @@ pub(super) mod configuration;
 pub(super) mod connection_check;
 pub(super) mod file_watch;
 pub(super) mod named_files;
+pub(crate) mod password_files;
 pub(super) mod reload;
 pub(super) mod rotating;
 pub(super) mod settings;

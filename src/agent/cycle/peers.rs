@@ -85,6 +85,11 @@ impl RestPeers {
         old.map_or(&clients.client, |(old, _)| old).clone()
     }
 
+    /// The client with the present password. A member that has started since the change accepts no other one.
+    pub(crate) fn newest_client(&self) -> Client {
+        self.clients.read().client.clone()
+    }
+
     /// Replaces the client after certificates or passwords have changed. `keeps_password`: send the previous password
     /// for some time, because the other members may not have the new one yet.
     pub(crate) fn replace(&self, client: Client, keeps_password: bool) {

@@ -14,6 +14,7 @@ use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 use super::collations::IndexCollations;
+use crate::config::password_files::AgentPasswordFiles;
 use crate::shared_state::SharedState;
 use pgherd_api::server_health::{ServerHealth, SettingOverride, WalSlot};
 use pgherd_cluster::declared::{DeclaredObstacle, DeclaredReport};
@@ -45,15 +46,16 @@ const TIMELINE_DIGITS: usize = 8;
 pub(crate) struct ServerHealthReader {
     server: Arc<Server>,
     shared: Arc<SharedState>,
+    passwords: Arc<AgentPasswordFiles>,
     /// One permit: held while there is a connection, and until the disk has answered.
     reading: Arc<Semaphore>,
     collations: Mutex<IndexCollations>,
 }
 
 impl ServerHealthReader {
-    pub(crate) fn new(server: &Arc<Server>, shared: &Arc<SharedState>) -> Self {
-        let (server, shared) = (Arc::clone(server), Arc::clone(shared));
-        Self { server, shared, reading: Arc::new(Semaphore::new(1)), collations: Mutex::default() }
+    pub(crate) fn new(server: &Arc<Server>, shared: &Arc<SharedState>, passwords: &Arc<AgentPasswordFiles>) -> Self {
+        let (server, shared, passwords) = (Arc::clone(server), Arc::clone(shared), Arc::clone(passwords));
+        Self { server, shared, passwords, reading: Arc::new(Semaphore::new(1)), collations: Mutex::default() }
     }
 
     /// The size of all databases in bytes, and their locales; `None`: unknown.
@@ -78,8 +80,10 @@ impl ServerHealthReader {
             declared::inspect(&session, wanted).await
         });
         let mut obstacles = self.shared.read(|state| state.declared_obstacles.clone());
+        let is_primary = self.shared.role_changes().borrow().is_primary != Some(false);
+        let is_pending = is_primary && self.shared.read(|it| it.fulfilled_declaration.as_ref() != Some(&declaration));
         let error = match timeout(DISK_TIMEOUT, inspected).await {
-            Ok(Ok(Ok((report, _)))) => return Some(DeclaredReport { obstacles, ..report }),
+            Ok(Ok(Ok((report, _)))) => return Some(DeclaredReport { obstacles, is_pending, ..report }),
             Ok(Ok(Err(error))) => error.to_string(),
             Ok(Err(_)) | Err(_) => format!("that takes more than {DISK_TIMEOUT:?}"),
         };
@@ -103,6 +107,8 @@ impl ServerHealthReader {
         let barred_roles = query::barred_roles(&session, &self.roles()).await.unwrap_or_default();
         let databases = query::open_databases(&session).await.unwrap_or_default();
         let mut health: ServerHealth = serde_json::from_value(health).map_err(|error| error.to_string())?;
+        let compared = self.passwords.compare(&session, &self.passwords.wanted()).await;
+        health.agent_passwords = compared.map_err(|error| error.to_string())?;
         health.declared = self.declared(session, Arc::clone(&permit)).await;
         (health.trusting_rules, health.barred_roles) = (trusting_rules, barred_roles);
         (health.access_digest, health.access_errors) = (access_digest, access_errors.unwrap_or_default());

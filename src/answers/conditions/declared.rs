@@ -5,7 +5,7 @@ use super::found::Found;
 use super::kind::{Kind, kinds};
 use crate::answers::all_of;
 use crate::view::{Runbook, sql_name};
-use pgherd_cluster::declared::password::PasswordState;
+use pgherd_cluster::declared::password::{ChangedSide, PasswordState};
 use pgherd_cluster::declared::{DeclaredObstacle, DeclaredReport};
 use pgherd_config::declared::{DECLARED, findings, read};
 
@@ -20,13 +20,15 @@ kinds! {
     EXTENSION_MISSING = Kind::notice("declared");
     /// The password file of a declared role cannot be used on a member.
     PASSWORD_FILE_UNUSABLE = Kind::notice("declared");
-    /// The password file of a declared role has another password than the server.
+    /// The password file of a declared role or of a user of the agents has another password than the server.
     PASSWORD_FILE_DIFFERS = Kind::notice("declared");
     /// A declared database has another owner.
     DECLARED_OWNER_DIFFERS = Kind::notice("declared");
     /// A statement for a declared object has failed, or waits for the answer of a member.
     DECLARATION_NOT_APPLIED = Kind::notice("declared");
 }
+
+const SAME_FILE: &str = "give all members the same file; when all run and have it, the primary sets the password";
 
 pub(super) fn find(facts: &Facts<'_>, found: &mut Found) {
     let reports = Vec::from_iter(facts.healths().filter_map(|(name, health)| Some((name, health.declared.as_ref()?))));
@@ -36,6 +38,7 @@ pub(super) fn find(facts: &Facts<'_>, found: &mut Found) {
         files(member, report, found);
         refused.extend(findings(&report.declaration).into_iter().map(|finding| finding.message));
     }
+    agent_passwords(facts, found);
     refused.sort();
     refused.dedup();
     for text in refused {
@@ -82,11 +85,23 @@ fn files(member: &str, report: &DeclaredReport, found: &mut Found) {
             Some(PasswordState::Differs { .. }) => (
                 PASSWORD_FILE_DIFFERS,
                 format!("{path} on {member} does not have the present password of {role}"),
-                "give all members the same file; when all run and have it, the primary sets the password".to_owned(),
+                SAME_FILE.to_owned(),
             ),
             Some(PasswordState::Unset | PasswordState::Fits { .. } | PasswordState::Unknown) | None => continue,
         };
         found.raise(kind, text).on(member).say(advice);
+    }
+}
+
+fn agent_passwords(facts: &Facts<'_>, found: &mut Found) {
+    for (member, health) in facts.healths() {
+        for (role, password) in health.agent_passwords.iter().filter(|(_, password)| !password.fits()) {
+            let text = format!("the password file on {member} does not have the present password of {role}");
+            found.raise(PASSWORD_FILE_DIFFERS, text).on(member).say(match password.changed {
+                Some(ChangedSide::Server) => "it was changed in PostgreSQL; write it into the file, or change it back",
+                Some(ChangedSide::File) | None => SAME_FILE,
+            });
+        }
     }
 }
 

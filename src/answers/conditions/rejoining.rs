@@ -5,11 +5,11 @@ use super::facts::{Facts, some};
 use super::found::Found;
 use super::kind::{Kind, kinds};
 use super::members::{NO_DATA, REPLICA_DOWN};
-use super::repairs::{self, NO_ACCESS_RULE, WRONG_PASSWORD, access_rules, more_of, repairs, wrong_password};
+use super::repairs::{self, NO_ACCESS_RULE, access_rules, more_of, repairs, wrong_password};
 use super::replication::REPLICA_NOT_STREAMING;
 use crate::answers::all_of;
 use crate::view::{Part, Runbook, Survey, sql_name};
-use pgherd_api::login::{DatabaseUser, LoginResult};
+use pgherd_api::login::{DatabaseUser, LoginResult, WRONG_PASSWORD};
 use pgherd_cluster::symptoms::FailingStep;
 use pgherd_cluster::tags::is_truthy;
 

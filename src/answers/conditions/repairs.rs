@@ -3,11 +3,11 @@
 
 use super::facts::Facts;
 use crate::view::{NO_ANSWER, Part, Row, Runbook, Step, sql_name};
+use pgherd_api::login::WRONG_PASSWORD;
 use pgherd_cluster::faulty_setting::{FaultySetting, is_named};
 use pgherd_config::by_role::{PARAMETERS, with_variants};
 use pgherd_config::merge::text;
 
-pub(super) const WRONG_PASSWORD: &str = "password authentication failed";
 pub(super) const NO_ACCESS_RULE: &str = "pg_hba.conf";
 
 /// What repairs this member, the most direct step first. `error`: why its server or a step of its agent fails.

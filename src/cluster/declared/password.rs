@@ -22,6 +22,16 @@ pub enum PasswordState {
     Unknown,
 }
 
+impl PasswordState {
+    /// The version with which the file was compared.
+    pub fn version(&self) -> Option<i64> {
+        match self {
+            Self::Fits { version } | Self::Differs { version } => Some(*version),
+            Self::Unusable { .. } | Self::Unset | Self::Unknown => None,
+        }
+    }
+}
+
 /// What the leader knows about one role.
 #[derive(Clone, Copy, Debug)]
 pub struct PasswordEvidence<'a> {
@@ -49,10 +59,91 @@ impl PasswordEvidence<'_> {
     }
 }
 
+/// What has changed since an agent last saw its file fit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ChangedSide {
+    /// The server still has the earlier password of the file.
+    File,
+    /// The server has got another password. `pgherdctl rotate` and a change by hand begin in this way.
+    Server,
+}
+
+/// How a member's file for a user of `postgresql.authentication` relates to the password in its own server.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AgentPassword {
+    /// The result of the comparison.
+    pub file: PasswordState,
+    /// `None`: the file fits, or has never fitted since the start of the agent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub changed: Option<ChangedSide>,
+}
+
+/// What the leader knows about another member's password for one of the agents' users.
+#[derive(Clone, Debug)]
+pub enum OtherAgent {
+    /// The member has compared it with its own server.
+    Compared(AgentPassword),
+    /// The leader's server refuses it. The value is the member's [`AgentPassword::changed`].
+    LockedOut(Option<ChangedSide>),
+    /// The member runs and says nothing, as one with Patroni does.
+    Silent,
+    /// The member does not run.
+    Away,
+}
+
+impl AgentPassword {
+    /// Whether the server has the password of the file.
+    pub fn fits(&self) -> bool {
+        matches!(self.file, PasswordState::Fits { .. })
+    }
+
+    /// Whether a leader with this file sets the password. The rule is that of [`PasswordEvidence`], except that the
+    /// files do not undo a change that has begun in the server.
+    pub fn calls_for_change(&self, others: &[OtherAgent]) -> bool {
+        let said = |other: &OtherAgent| match other {
+            OtherAgent::Compared(password) => Some((password.file.clone(), password.changed)),
+            OtherAgent::LockedOut(changed) => Some((self.file.clone(), *changed)),
+            OtherAgent::Silent => Some((PasswordState::Unknown, None)),
+            OtherAgent::Away => None,
+        };
+        let (states, changes): (Vec<_>, Vec<_>) = others.iter().filter_map(said).unzip();
+        let fitted = match self.changed {
+            Some(ChangedSide::File) => self.file.version(),
+            None if !changes.contains(&Some(ChangedSide::Server)) => None,
+            Some(ChangedSide::Server) | None => return false,
+        };
+        let is_member_away = states.len() < others.len();
+        PasswordEvidence { own: &self.file, fitted, others: &states, is_member_away }.calls_for_change()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::PasswordState::{Differs, Fits, Unknown, Unset, Unusable};
     use super::*;
+
+    #[test]
+    fn the_agents_files_undo_no_change_of_the_server() {
+        use OtherAgent::{Away, Compared, LockedOut, Silent};
+        let (file, server) = (Some(ChangedSide::File), Some(ChangedSide::Server));
+        let differs = |changed| AgentPassword { file: Differs { version: 7 }, changed };
+        let other = |file| Compared(AgentPassword { file, changed: None });
+        for (case, own, others, expected) in [
+            ("all files have changed", file, vec![Compared(differs(file)), Away], true),
+            ("one file has not changed yet", file, vec![LockedOut(None), other(Fits { version: 7 })], false),
+            ("old data, new files", None, vec![Compared(differs(None)), LockedOut(None)], true),
+            ("a standby is behind", None, vec![other(Differs { version: 6 })], false),
+            ("the leader's file may be stale", None, vec![LockedOut(None), Away], false),
+            ("a member runs Patroni", file, vec![Silent], false),
+            ("a rotation has begun", server, vec![], false),
+            ("the leader has restarted in it", None, vec![Compared(differs(server))], false),
+            ("it has locked out a standby", None, vec![LockedOut(server)], false),
+            ("the files return to the old password", file, vec![Compared(differs(server))], true),
+        ] {
+            assert_eq!(differs(own).calls_for_change(&others), expected, "{case}");
+        }
+    }
 
     #[test]
     fn a_stale_file_replaces_no_password() {

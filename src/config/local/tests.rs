@@ -31,6 +31,12 @@ fn build_with_all_findings(more: &str) -> (LocalConfig, Vec<String>) {
 }
 
 #[test]
+fn a_new_cluster_publishes_no_declared_password() {
+    let (config, _) = build("bootstrap: {dcs: {postgresql: {declared: {roles: {app: {password: hidden}}}}}}");
+    assert_eq!(config.bootstrap.unwrap().dcs["postgresql"]["declared"]["roles"]["app"], json!({"password": "***"}));
+}
+
+#[test]
 fn a_small_file_gets_the_defaults() {
     let (config, findings) = build("tags: {}");
     assert_eq!(findings, Vec::<String>::new());

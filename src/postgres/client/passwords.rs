@@ -93,12 +93,16 @@ pub(crate) async fn verifier(client: &Client, name: &str, password: &str) -> Res
 /// Whether `stored` is a verifier of this role's password, which may be a verifier itself. One that is too costly to
 /// check is not.
 pub(crate) fn fits(stored: &str, role: &str, password: &str) -> bool {
-    let iterations = stored.split(['$', ':']).nth(1).and_then(|text| text.parse::<u32>().ok());
     // Like PostgreSQL, use the password as it is if it cannot be normalised.
     let normal = stringprep::saslprep(password).unwrap_or(password.into());
     stored == password
         || stored == postgres_protocol::password::md5(password.as_bytes(), role)
-        || (iterations <= Some(MAX_ITERATIONS) && verifies(stored, &normal) == Some(true))
+        || (is_checkable(stored) && verifies(stored, &normal) == Some(true))
+}
+
+/// Whether a check against this verifier takes no more than [`MAX_ITERATIONS`].
+pub(crate) fn is_checkable(stored: &str) -> bool {
+    stored.split(['$', ':']).nth(1).and_then(|text| text.parse::<u32>().ok()) <= Some(MAX_ITERATIONS)
 }
 
 /// A verifier is `SCRAM-SHA-256$ITERATIONS:SALT$STORED_KEY:SERVER_KEY`; see RFC 5802 and 5803.
