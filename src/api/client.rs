@@ -495,8 +495,9 @@ fn url(api_url: &str, path: Option<&str>) -> Result<Url, ClientError> {
         return Err(ClientError::Address(api_url.to_owned()));
     }
     if let Some(path) = path {
+        let (path, query) = path.split_once('?').map_or((path, None), |(path, query)| (path, Some(query)));
         url.set_path(path);
-        url.set_query(None);
+        url.set_query(query);
     }
     Ok(url)
 }

@@ -29,6 +29,7 @@ mod record;
 pub mod reference;
 mod refusal_codes;
 mod refusals;
+pub mod reload;
 mod request;
 pub mod requests;
 pub mod rest_backend;
@@ -49,8 +50,8 @@ pub use access::RestSettings;
 pub use client::{Client, ClientError, HttpResponse, NodeStatus};
 pub use permissions::role_for_order;
 pub use rest_backend::{
-    ABSENT, CommandReply, FailoverForecast, FailsafeRefusal, FailsafeRequest, FileStatus, LiveStatus, NodeCommand,
-    NodeFacts, OperationCommand, RestBackend, RoleState, RunSelector,
+    ABSENT, CommandReply, FailoverForecast, FailsafeRefusal, FailsafeRequest, FileStatus, FilesOnDisk, LiveStatus,
+    NodeCommand, NodeFacts, OperationCommand, RestBackend, RoleState, RunSelector,
 };
 pub use routes::CLUSTER_PAGE;
 pub use server::{RestServer, ServerLimits, bind};

@@ -165,6 +165,11 @@ pub trait RestBackend: Send + Sync + 'static {
     /// Makes the loop read the configuration files again before its next cycle.
     fn reload(&self);
 
+    /// Reads the configuration files, and applies nothing. `None`: the disk does not answer.
+    async fn files_on_disk(&self) -> Option<FilesOnDisk> {
+        None
+    }
+
     /// Executes a command and returns its result. The result of an immediate restart arrives when the restart is
     /// complete.
     async fn command(&self, command: NodeCommand) -> CommandReply;
@@ -179,6 +184,15 @@ pub trait RestBackend: Send + Sync + 'static {
     /// running primary. Returns the last known WAL position, the higher of received and replayed. After accepting, this
     /// member does not become a primary for one `ttl`.
     async fn accept_failsafe(&self, request: FailsafeRequest) -> Result<Option<Lsn>, FailsafeRefusal>;
+}
+
+/// The configuration files as a reload would find them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FilesOnDisk {
+    /// The digest of their texts. It stays in the agent, because the files may contain passwords.
+    pub digest: String,
+    /// Whether a reload would accept them.
+    pub are_valid: bool,
 }
 
 /// What determines whether the member serves writes.

@@ -105,7 +105,7 @@ async fn try_answer(
         Endpoint::Failsafe => Ok(failsafe(&node.facts())),
         Endpoint::PatchConfig => patch_config(node, request).await,
         Endpoint::PutConfig => put_config(node, &request.body).await,
-        Endpoint::Reload => Ok(reload(node)),
+        Endpoint::Reload => Ok(super::reload::answer(node, request).await),
         Endpoint::Restart => restart(node, request).await,
         Endpoint::CancelRestart => Ok(run_command(node, NodeCommand::CancelRestart, 200, 404).await),
         Endpoint::Reinitialize => reinitialize(node, &request.body).await,
@@ -360,11 +360,6 @@ async fn put_config(node: &dyn RestBackend, body: &RequestBody) -> Result<ApiRes
     }
     node.wake();
     Ok(ApiResponse::json(StatusCode::OK, &document))
-}
-
-fn reload(node: &dyn RestBackend) -> ApiResponse {
-    node.reload();
-    ApiResponse::text(StatusCode::ACCEPTED, "reload scheduled")
 }
 
 /// Executes a command. The reply's text is the body; the status code is `done` or `refused`.

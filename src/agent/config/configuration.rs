@@ -16,7 +16,7 @@ use serde_json::{Map, Value};
 use tokio::sync::watch;
 use tracing::{debug, error, info, warn};
 
-use pgherd_api::FileStatus;
+use pgherd_api::{FileStatus, FilesOnDisk, reload};
 use pgherd_cluster::MemberName;
 use pgherd_cluster::sites::SiteRecord;
 use pgherd_cluster::upgrade::UPGRADE;
@@ -167,9 +167,10 @@ impl ConfigFiles {
         Ok((merged, loaded))
     }
 
-    /// Whether a reload would refuse the files as they are now. Blocks.
-    pub(crate) fn are_invalid(&self) -> bool {
-        self.read_again(ReloadScope::All).is_err()
+    /// The files as a reload would find them now. Blocks.
+    pub(crate) fn on_disk(&self) -> FilesOnDisk {
+        let digest = reload::digest(&texts(self.path(), &self.environment).unwrap_or_default());
+        FilesOnDisk { digest, are_valid: self.read_again(ReloadScope::All).is_ok() }
     }
 
     /// Reads the certificates in use, and notes the versions of the files that the configuration names.

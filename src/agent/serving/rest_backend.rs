@@ -17,7 +17,9 @@ use pgherd_api::login::{DatabaseUser, LoginResult};
 use pgherd_api::rest_backend::RaisedCondition;
 use pgherd_api::rotation::{RotationMember, SiteRotation};
 use pgherd_api::server_health::ServerHealth;
-use pgherd_api::{FailoverForecast, FailsafeRefusal, FailsafeRequest, LiveStatus, NodeCommand, NodeFacts, RoleState};
+use pgherd_api::{
+    FailoverForecast, FailsafeRefusal, FailsafeRequest, FilesOnDisk, LiveStatus, NodeCommand, NodeFacts, RoleState,
+};
 use pgherd_cluster::access::Requester;
 use pgherd_cluster::backup::BackupState;
 use pgherd_cluster::citus::GroupEvent;
@@ -327,9 +329,7 @@ impl api::RestBackend for AgentNode {
         });
         health.overrides.extend(super::server_health::own_overrides(&self.files.local(), self.files.path()));
         let installed_agent = self.program.replaced_version().await;
-        let files = Arc::clone(&self.files);
-        let is_invalid = tokio::time::timeout(Duration::from_secs(1), spawn::blocking(move || files.are_invalid()));
-        let is_file_invalid = matches!(is_invalid.await, Ok(Ok(true)));
+        let is_file_invalid = self.files_on_disk().await.is_some_and(|files| !files.are_valid);
         Ok(ServerHealth {
             installed_agent,
             is_file_invalid,
@@ -358,6 +358,11 @@ impl api::RestBackend for AgentNode {
 
     fn wake(&self) {
         self.shared.wake_loop();
+    }
+
+    async fn files_on_disk(&self) -> Option<FilesOnDisk> {
+        let files = Arc::clone(&self.files);
+        tokio::time::timeout(Duration::from_secs(1), spawn::blocking(move || files.on_disk())).await.ok()?.ok()
     }
 
     fn reload(&self) {

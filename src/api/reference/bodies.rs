@@ -17,6 +17,9 @@ pub(super) const READINESS_QUERY: Fields = &[
 pub(super) const EVENTS_QUERY: Fields =
     &[field("from", Integer, "Leave out this many events, counted from the start of the agent.")];
 
+pub(super) const RELOAD_QUERY: Fields =
+    &[field("verify", Text, "Check the files first: `any`, or the SHA-256 that their texts must have together.")];
+
 pub(super) const LOG_QUERY: Fields = &[
     field("since", Integer, "The beginning, in milliseconds since the epoch. By default an hour ago."),
     field("until", Integer, "The end, in milliseconds since the epoch. By default now."),

@@ -190,7 +190,13 @@ pub(super) fn describe(endpoint: Endpoint) -> RouteText {
         Endpoint::CancelRestart => command("Cancels the scheduled restart of this member.")
             .statuses(&[(200, "It is cancelled."), (404, "No restart is scheduled, or the DCS does not answer.")]),
         Endpoint::Reload => command("Makes this agent read its configuration files again.")
-            .statuses(&[(202, "The agent reads them before its next cycle.")]),
+            .query(bodies::RELOAD_QUERY)
+            .statuses(&[
+                (202, "The agent reads them before its next cycle."),
+                (412, "The files do not have the digest of `verify`, and are not read."),
+                (422, "With `verify`: the files have an error, which the agent logs. The old settings stay."),
+                (504, "With `verify`: the disk does not answer. The agent reads the files when it does."),
+            ]),
         Endpoint::Reinitialize => command("Deletes the data of this replica, and copies them again.")
             .optional_body(&[bodies::REINITIALIZE])
             .statuses(&[(200, "It has begun."), (503, "Refused; the body has the reason.")]),

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use serde_json::{Map, Value};
 
-use pgherd_api::{Client, ClientError, HttpResponse};
+use pgherd_api::{Client, ClientError, HttpResponse, reload};
 use pgherd_cluster::operations::order::{Order, OrderTerms};
 use pgherd_cluster::{ClusterView, Member, MemberName};
 
@@ -59,8 +59,8 @@ pub(crate) enum MemberRequest {
     Restart(Map<String, Value>),
     /// `DELETE /restart`.
     CancelRestart,
-    /// `POST /reload`.
-    Reload,
+    /// `POST /reload`. `verifies`: the agent first checks its files.
+    Reload { verifies: bool },
     /// `POST /reinitialize`.
     Reinitialize(Map<String, Value>),
     /// `POST /operations`.
@@ -100,7 +100,8 @@ impl MemberRequest {
             Self::CancelSwitchover => (Method::Delete, "/switchover", None),
             Self::Restart(body) => (Method::Post, "/restart", Some(body)),
             Self::CancelRestart => (Method::Delete, "/restart", None),
-            Self::Reload => (Method::Post, "/reload", None),
+            Self::Reload { verifies: true } => return (Method::Post, reload::path(reload::ANY).into(), None),
+            Self::Reload { verifies: false } => (Method::Post, "/reload", None),
             Self::Reinitialize(body) => (Method::Post, "/reinitialize", Some(body)),
             Self::Submit(order, terms) => {
                 let body = fields(order).into_iter().chain(fields(terms)).collect();
@@ -134,7 +135,7 @@ impl MemberRequest {
             Self::CancelSwitchover
             | Self::Restart(_)
             | Self::CancelRestart
-            | Self::Reload
+            | Self::Reload { .. }
             | Self::Reinitialize(_)
             | Self::PatchConfig(_)
             | Self::ContinueRun(_)
@@ -147,7 +148,7 @@ impl MemberRequest {
     pub(crate) fn changed_members(&self, recipient: &str) -> Vec<MemberName> {
         match self {
             Self::Handover(_, plan) => plan.key().candidate.into_iter().collect(),
-            Self::Restart(_) | Self::CancelRestart | Self::Reload | Self::Reinitialize(_) | Self::Leave => {
+            Self::Restart(_) | Self::CancelRestart | Self::Reload { .. } | Self::Reinitialize(_) | Self::Leave => {
                 vec![recipient.into()]
             }
             Self::Forget(name) => vec![name.clone()],
@@ -170,7 +171,7 @@ impl MemberRequest {
             Self::Restart(body) => body.get("schedule")?.as_str().map(str::to_owned),
             Self::CancelSwitchover
             | Self::CancelRestart
-            | Self::Reload
+            | Self::Reload { .. }
             | Self::Reinitialize(_)
             | Self::Submit(..)
             | Self::ContinueRun(_)
@@ -192,7 +193,7 @@ impl MemberRequest {
             Self::CancelSwitchover => format!("removal of the scheduled switchover of cluster {cluster}"),
             Self::Restart(_) => format!("restart of {member}"),
             Self::CancelRestart => format!("removal of the scheduled restart of {member}"),
-            Self::Reload => format!("reload of {member}"),
+            Self::Reload { .. } => format!("reload of {member}"),
             // The member answers when it starts the operation, not when that is complete.
             Self::Reinitialize(_) => format!("start of the reinitialization of {member}"),
             Self::Submit(order, _) => format!("start of `{}` on {member}", order.facts().command),

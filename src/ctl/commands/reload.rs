@@ -4,10 +4,11 @@ use crate::args::cluster::ClusterArgs;
 use crate::args::features::{Asks, Completion, Features};
 use crate::change::cluster_session::{ClusterSession, OnNoAnswer};
 use crate::change::member_request::MemberRequest;
-use crate::gather::server_health;
 use crate::plan::targets::{MemberAction, MemberSelector};
 use crate::{Context, CtlError, Exit};
-use pgherd_answers::view::{ClusterTiming, RoleFilter};
+use pgherd_answers::view::{ClusterTiming, RoleFilter, find};
+use pgherd_api::reload;
+use pgherd_cluster::Member;
 
 /// Arguments of `reload`.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -38,20 +39,20 @@ pub(super) async fn run(context: &Context<'_>, args: &ReloadArgs) -> Result<Exit
         MemberSelector::of(session.cluster, MemberAction::Reload, &args.members, args.role.unwrap_or_default());
     let members = session.choose(&view, wanted, args.force).await?;
     let client = session.client()?;
-    let request = MemberRequest::Reload;
-    if session.dry_run(&members, &request)? {
+    if session.dry_run(&members, &MemberRequest::Reload { verifies: false })? {
         return Ok(Exit::Done);
     }
-    // An agent answers the request before it reads its files, as Patroni does.
-    let reports = if session.is_strict() { server_health::ask_briefly(context, &view).await? } else { [].into() };
     let ends = session.for_each_member(&members, OnNoAnswer::Continue, async |name| {
+        let verifies = session.is_strict() && find(&view, name).is_some_and(Member::runs_pgherd);
+        let request = MemberRequest::Reload { verifies };
         let answer = session.ask_member(&client, &view, name, "reload", &request).await?;
         match answer.status {
             200 => session.member_result(name, &format!("No changes to apply on member {name}"))?,
-            202 if matches!(reports.get(name), Some(Ok(report)) if report.health.is_file_invalid) => {
-                let line = format!("Failed: reload for member {name}: its configuration file has an error");
+            reload::INVALID | reload::UNKNOWN if verifies => {
+                let exit = if answer.status == reload::INVALID { Exit::Failed } else { Exit::Unknown };
+                let line = format!("Failed: reload for member {name}: {}", answer.text);
                 let next = "the old settings stay; correct what the log of its agent names, and reload again";
-                return session.member_problem(name, Exit::Failed, &line, Some(next)).map(|()| Exit::Failed);
+                return session.member_problem(name, exit, &line, Some(next)).map(|()| exit);
             }
             202 => {
                 let seconds = ClusterTiming::of(&view).loop_wait.as_secs();

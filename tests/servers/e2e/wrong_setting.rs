@@ -55,6 +55,11 @@ async fn too_much_memory_stops_no_server_and_is_named_as_the_cause() {
     cluster.until("the cause in `list --check`", LONG, is_named).await;
     let explained = cluster.run_ctl(&["explain", "e2e", "n1"]);
     assert!(explained.contains("shared memory") && explained.contains("edit-config e2e --undo"), "{explained}");
+    // The agent judges its file without its server.
+    for (name, code) in [(json!(null), 1), (json!("n1"), 0)] {
+        cluster.reconfigure(1, |document| document["name"] = name.clone());
+        assert_eq!(cluster.ctl(&["reload", "e2e", "n1", "--yes"]).status.code(), Some(code));
+    }
     cluster.run_ctl(&["edit-config", "e2e", "--undo", "--yes"]);
     cluster.wait_healthy(LONG).await;
 
