@@ -161,7 +161,9 @@ impl Postgres for SimPostgres {
             // The looks between the cycles draw no random number, which would change the recorded schedules.
             self.process.run(sleep(Duration::from_millis(2))).await;
         }
-        self.instance()
+        let mut instance = self.instance();
+        instance.monitor.iter_mut().filter(|_| !probe.senders).for_each(|monitor| monitor.senders.clear());
+        instance
     }
 
     fn events(&self) -> Arc<Notify> {

@@ -85,6 +85,18 @@ async fn the_stop_of_a_whole_cluster_is_not_postponed() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_new_leader_stops_as_soon_as_its_successor_streams() {
+    for mode in [MODES[0], MODES[4]] {
+        let mut sim = settled(ClusterSetup::plain(3, 1), mode).await.unwrap();
+        stop(&mut sim, 1, Duration::ZERO, false).await.unwrap();
+        sim.run_until("a leader", MINUTE, |sim| sim.writable().is_some()).await.unwrap();
+        let began = tokio::time::Instant::now();
+        stop(&mut sim, 1, Duration::ZERO, false).await.unwrap();
+        assert!(began.elapsed() < Duration::from_secs(5), "{mode:?}: {}", sim.log_text());
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_last_leader_of_a_stopped_cluster_leads_alone() {
     for mode in MODES {
         let mut sim = settled(ClusterSetup::plain(3, 1), mode).await.unwrap();

@@ -60,7 +60,8 @@ impl Executor {
     /// Reads the DCS and probes the server at the same time.
     pub(crate) async fn observe(&mut self) -> (Snapshot, InstanceState) {
         self.is_dcs_unresponsive = false;
-        let senders = self.settings.dynamic.is_synchronous();
+        // A leader that stops needs to know whether a successor streams.
+        let senders = self.settings.dynamic.is_synchronous() || self.shutdown.is_cancelled();
         let probe = Probe { slots: true, senders, standby_timeline: true, budget: PROBE_TIMEOUT };
         let mut look = self.look(&probe, self.dcs_timeout()).await;
         if let Some(limit) = look.next_limit {
