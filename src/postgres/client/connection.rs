@@ -35,6 +35,10 @@ const STATEMENT_LIMIT: Duration = Duration::from_secs(10);
 /// The keyword in [`ConnParams::extra`] that contains additional session settings.
 pub const OPTIONS: &str = "options";
 
+/// How long a dropped session waits for the answers to its last messages, which close prepared statements. A server
+/// that cannot send them to its Unix socket logs a FATAL error.
+const GOODBYE_LIMIT: Duration = Duration::from_millis(200);
+
 /// An SQL connection and the task that drives it. Both end together.
 pub struct PgSession {
     client: Client,
@@ -260,10 +264,14 @@ async fn try_transport(
     let dropped = CancellationToken::new();
     let task = dropped.clone().drop_guard();
     spawn::task(async move {
+        let abandoned = async {
+            dropped.cancelled().await;
+            tokio::time::sleep(GOODBYE_LIMIT).await;
+        };
         tokio::select! {
             biased;
             result = connection => result.unwrap_or_else(|error| tracing::debug!("connection lost: {error}")),
-            () = dropped.cancelled() => {}
+            () = abandoned => {}
         }
         noted.get_or_init(Instant::now);
     });
