@@ -95,7 +95,7 @@ fmt:
 lint: setup-test
 	$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
 	shellcheck .ci/debian-postgresql .ci/debian-program .ci/in-memory .ci/newest .ci/released .ci/run \
-	  deploy/container/build tests/fixtures/nodes/image tests/fixtures/nodes/nodes
+	  deploy/container/build deploy/kubernetes/chart/pgbouncer.sh tests/fixtures/nodes/image tests/fixtures/nodes/nodes
 	target/venv/bin/ruff check --quiet --no-cache --line-length 120 tests/fixtures/applications tests/released \
 	  tests/fixtures/nodes
 	/usr/bin/mypy --strict --ignore-missing-imports --cache-dir target/mypy tests/fixtures/applications/pool.py \

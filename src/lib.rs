@@ -10,6 +10,7 @@
 //!
 //! ```text
 //! programs     pgherdctl · pgherd · demo · setup  arguments, runtime, exit code; this crate
+//!              chart                              the hook of the Helm chart; this crate
 //! applications ctl · agent                        connect the layers below
 //! diagnosis    answers                            conditions, documents and text; no I/O
 //! procedures   operations · etcd                  long operations; the cluster's own etcd servers
@@ -19,6 +20,7 @@
 //! data         cluster · config                   plain data: no async, I/O, clock, randomness or logging
 //! ```
 
+pub mod chart;
 pub mod demo;
 pub mod generated;
 pub mod setup;

@@ -13,6 +13,7 @@ use pgherd::agent::commands::{container, generate, replay, store};
 use pgherd::agent::fencing::guard;
 use pgherd::agent::lifecycle;
 use pgherd::agent::service::first_process;
+use pgherd::chart;
 use pgherd::cluster::printable;
 use pgherd::demo;
 use pgherd::etcd;
@@ -113,6 +114,7 @@ fn run(cli: Cli) -> Result<ExitCode, Box<dyn Error>> {
         Some(Command::Join(args)) => Ok(runtime()?.block_on(setup::join(&args)).map(|()| ExitCode::SUCCESS)?),
         Some(Command::Reset(args)) => Ok(runtime()?.block_on(setup::reset(&args)).map(|()| ExitCode::SUCCESS)?),
         Some(Command::Up(args)) => Ok(runtime()?.block_on(setup::up(&args)).map(|()| ExitCode::SUCCESS)?),
+        Some(Command::ChartHook(step)) => Ok(runtime()?.block_on(chart::run(&step)).map(|()| ExitCode::SUCCESS)?),
         Some(Command::Guard(args)) => runtime()?.block_on(write_for_guard(&args)),
         Some(Command::Supervise(_)) | None => agent(cli.config.as_deref()),
     }

@@ -44,6 +44,7 @@
 //! login          tokens, and the programs that print them
 //! requested_pause  the header with which an overloaded server asks for a pause
 //! health_check   the permissions of members
+//! namespace      whole objects, for the hook of the Helm chart
 //! watcher        the task behind `changes()`, and its copy of the objects
 //! ```
 
@@ -79,6 +80,7 @@ mod health_check;
 mod kubeconfig;
 mod leadership;
 mod login;
+pub(super) mod namespace;
 mod objects;
 mod observer;
 mod pod;

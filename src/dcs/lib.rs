@@ -77,6 +77,7 @@ pub use connect::{
 pub use error::DcsError;
 pub use etcd3::etcd_channel;
 pub use health::{HealthCheck, RequiredPermission, StoreHealth, StoreServer};
+pub use kubernetes::namespace::{KubernetesNamespace, ObjectKind};
 pub use operations::{RecordKey, update_logins, update_operations, update_points, update_runs};
 pub use renewals::LastRenewal;
 

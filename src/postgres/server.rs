@@ -28,7 +28,7 @@ mod role;
 mod settings;
 mod shutdown_slot;
 mod shutdown_watch;
-mod skipped_wal;
+pub(crate) mod skipped_wal;
 mod slot_copies;
 mod start;
 mod step_errors;

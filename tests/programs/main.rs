@@ -5,6 +5,7 @@
 
 mod architecture;
 mod book;
+mod chart;
 mod cli;
 mod cli_changes;
 mod configuration;

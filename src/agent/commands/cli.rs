@@ -105,6 +105,23 @@ pub enum Command {
     /// Run a program that must not outlive the agent; the agent starts this by itself
     #[command(hide = true)]
     Supervise(SuperviseArgs),
+    /// Put the values of a Helm release in force; the chart starts this by itself
+    #[command(hide = true, subcommand)]
+    ChartHook(ChartHookStep),
+}
+
+/// The steps of the Helm chart's hook.
+#[derive(Clone, Debug, Subcommand)]
+pub enum ChartHookStep {
+    /// Check the values, and save the objects before Helm changes them
+    Before,
+    /// Bring the members to the new objects, or back to the saved ones
+    After,
+    /// Restart a member, in a new pod if its pod is outdated
+    Restart {
+        /// Name of the member
+        member: String,
+    },
 }
 
 /// What `init` and `join` need to know of this host.

@@ -269,7 +269,11 @@ impl Api {
         }
     }
 
-    async fn send<T: DeserializeOwned>(&self, operation: &ApiOperation, request: ApiRequest) -> Result<T, ApiError> {
+    pub(super) async fn send<T: DeserializeOwned>(
+        &self,
+        operation: &ApiOperation,
+        request: ApiRequest,
+    ) -> Result<T, ApiError> {
         let min_try_time = budget::min_try_time(operation.time_limit);
         let (mut tries, mut has_reloaded) = (0_u32, false);
         loop {
@@ -389,7 +393,7 @@ impl RequestFailure {
     }
 }
 
-fn if_exists<T>(answer: Result<T, ApiError>, operation: &ApiOperation) -> Result<Option<T>, DcsError> {
+pub(super) fn if_exists<T>(answer: Result<T, ApiError>, operation: &ApiOperation) -> Result<Option<T>, DcsError> {
     match answer {
         Ok(object) => Ok(Some(object)),
         Err(ApiError::Absent) => Ok(None),
@@ -400,6 +404,7 @@ fn if_exists<T>(answer: Result<T, ApiError>, operation: &ApiOperation) -> Result
 /// Describes a request in the terms of a role: `patch configmaps/demo-leader in namespace pg`.
 fn describe(request: &ApiRequest) -> String {
     let parts: Vec<&str> = request.path.trim_matches('/').split('/').collect();
+    let parts = parts.strip_prefix(&["apis"]).filter(|rest| rest.contains(&"namespaces")).unwrap_or(&parts);
     let (namespace, resource) = (parts.get(3).copied().unwrap_or_default(), parts.get(4..).unwrap_or_default());
     let verb = match request.method {
         Method::GET if resource.len() < 2 => "list",

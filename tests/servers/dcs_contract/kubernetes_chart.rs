@@ -37,7 +37,14 @@ fn releases(etcd: &str) -> [(&'static str, Value); 5] {
         "serviceMonitor": {"enabled": true, "labels": {"release": "prometheus"}, "endpoint": {"interval": "15s"}},
         "backups": {"persistentVolumeClaim": {"claimName": "backups"}},
     });
-    let ephemeral = json!({"storage": {"ephemeral": true}, "restapiClients": []});
+    let roles = json!({"app": {"password_file": "/etc/pgherd-secrets/app"}});
+    let ephemeral = json!({
+        "storage": {"ephemeral": true}, "restapiClients": [], "tls": {"secret": "issued"}, "podLabels": {"team": "shop"},
+        "pgbouncer": {"enabled": true}, "config": {"postgresql": {"declared": {"roles": roles}}},
+        "service": {"type": "LoadBalancer", "annotations": {"internal": "true"}},
+        "serviceAccount": {"annotations": {"role": "backups"}}, "sidecars": [{"name": "exporter", "image": "exporter"}],
+        "volumes": [{"name": "more", "emptyDir": {}}], "volumeMounts": [{"name": "more", "mountPath": "/more"}],
+    });
     // The pods of Zalando's operator.
     let taken_over = json!({
         "labels": {"common": {"application": "spilo"}, "role": "spilo-role", "primary": "master"},

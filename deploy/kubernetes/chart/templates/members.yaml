@@ -1,65 +1,58 @@
+{{- $r := include "pgherd.release" . | fromJson -}}
+{{- $logins := include "pgherd.logins" (list .Values $r) | fromJson }}
+{{- $node := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" $r.selector) }}
+{{- $zone := dict "weight" 50 "podAffinityTerm" (merge (dict "topologyKey" "topology.kubernetes.io/zone") $node) }}
+{{- $rules := dict "required" (list $node) "preferred" (list $zone) }}
+{{- if not $r.hasSeparateNodes }}{{ $rules = dict "preferred" (list (dict "weight" 100 "podAffinityTerm" $node) $zone) }}{{ end }}
+{{- $affinity := (.Values.pod).affinity | default dict | deepCopy }}
+{{- $apart := $affinity.podAntiAffinity | default dict }}
+{{- range $kind, $terms := $rules }}
+{{- $key := printf "%sDuringSchedulingIgnoredDuringExecution" $kind }}
+{{- $_ := set $apart $key (concat $terms (get $apart $key | default list)) }}
+{{- end -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ $r.name }}
   labels:
-    {{- include "labels" . | nindent 4 }}
+    {{- toYaml $r.selector | nindent 4 }}
+  {{- if $r.isNew }}
+  annotations:
+    pgherd/chart: {{ .Chart.Name }}
+  {{- end }}
 spec:
   replicas: {{ .Values.replicas }}
-  serviceName: {{ .Release.Name }}-members
+  serviceName: {{ $r.name }}-members
   # After an outage of all members, the first one may have to wait for another that has newer data. So all must start at
   # once.
   podManagementPolicy: Parallel
   selector:
     matchLabels:
-      {{- include "labels" . | nindent 6 }}
+      {{- toYaml $r.selector | nindent 6 }}
   template:
     metadata:
       labels:
-        {{- include "labels" . | nindent 8 }}
-      {{- with .Values.annotations }}
+        {{- toYaml (merge (dict) $r.labels (.Values.podLabels | default dict)) | nindent 8 }}
       annotations:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
+        {{- toYaml (merge (dict) (.Values.annotations | default dict) (dict "kubectl.kubernetes.io/default-container" "pgherd")) | nindent 8 }}
     spec:
-      serviceAccountName: {{ .Release.Name }}
-      # Otherwise, Kubernetes sets variables with the names of services, and the agent could read some as its settings.
-      enableServiceLinks: false
+      serviceAccountName: {{ $r.name }}
       # At SIGTERM, a leader hands over to another member, so no `preStop` is necessary. Then PostgreSQL writes a
       # checkpoint, which may take minutes.
       terminationGracePeriodSeconds: 300
-      securityContext:
-        runAsNonRoot: true
-        {{- with .Values.user }}
-        runAsUser: {{ int64 . }}
-        runAsGroup: {{ int64 ($.Values.group | default .) }}
-        fsGroup: {{ int64 ($.Values.group | default .) }}
-        {{- end }}
-        # PostgreSQL does not start if the group may write to its data directory.
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile:
-          type: RuntimeDefault
+      {{- include "pgherd.podSpec" . | nindent 6 }}
       affinity:
-        podAntiAffinity:
-          preferredDuringSchedulingIgnoredDuringExecution:
-          - weight: 100
-            podAffinityTerm:
-              topologyKey: kubernetes.io/hostname
-              labelSelector:
-                matchLabels:
-                  {{- include "labels" . | nindent 18 }}
-          - weight: 50
-            podAffinityTerm:
-              topologyKey: topology.kubernetes.io/zone
-              labelSelector:
-                matchLabels:
-                  {{- include "labels" . | nindent 18 }}
-      {{- with .Values.pod }}
-      {{- toYaml . | nindent 6 }}
+        {{- toYaml (set $affinity "podAntiAffinity" $apart) | nindent 8 }}
+      {{- with (.Values.pod).topologySpreadConstraints }}
+      topologySpreadConstraints:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
+      {{- if and $r.hasTls (not $r.tlsSecret) }}
+      {{- include "pgherd.ownCertificate" (list $r .Values.resources) | nindent 6 }}
       {{- end }}
       containers:
       - name: pgherd
-        image: {{ .Values.image | default (printf "pgherd:%s" .Chart.AppVersion) }}
+        image: {{ $r.image }}
         command: [pgherd, /etc/pgherd]
         env:
         - name: PATRONI_NAME
@@ -71,26 +64,8 @@ spec:
           valueFrom:
             fieldRef:
               fieldPath: metadata.name
-        - name: POD_NAMESPACE
-          valueFrom:
-            fieldRef:
-              fieldPath: metadata.namespace
-        {{- with .Values.etcd3.credentialsSecret }}
-        # As with Patroni, the name of the user counts only beside the hosts.
-        - name: PATRONI_ETCD3_HOSTS
-          value: {{ toJson $.Values.etcd3.hosts | quote }}
-        - name: PATRONI_ETCD3_USERNAME
-          valueFrom:
-            secretKeyRef:
-              name: {{ . }}
-              key: username
         {{- end }}
-        {{- else }}
-        - name: PATRONI_KUBERNETES_NAMESPACE
-          valueFrom:
-            fieldRef:
-              fieldPath: metadata.namespace
-        {{- end }}
+        {{- include "pgherd.dcsVariables" (list .Values $r) | nindent 8 }}
         - name: PGHERD_MACHINE
           valueFrom:
             fieldRef:
@@ -103,7 +78,7 @@ spec:
           value: $(POD_IP):8008
         - name: PATRONI_POSTGRESQL_CONNECT_ADDRESS
           value: $(POD_IP):5432
-        {{- if include "endpoints" . }}
+        {{- if $r.hasEndpoints }}
         - name: PATRONI_KUBERNETES_POD_IP
           value: $(POD_IP)
         {{- end }}
@@ -141,55 +116,56 @@ spec:
             path: /readiness?lag=100MB
             port: restapi
             scheme: {{ $scheme }}
-          periodSeconds: 5
+          periodSeconds: 2
           timeoutSeconds: 5
-          failureThreshold: 3
+          failureThreshold: 7
         {{- with .Values.resources }}
         resources:
           {{- toYaml . | nindent 10 }}
         {{- end }}
-        securityContext:
-          allowPrivilegeEscalation: false
-          readOnlyRootFilesystem: true
-          capabilities:
-            drop: [ALL]
+        {{- include "pgherd.containerSecurity" . | nindent 8 }}
         volumeMounts:
         - name: {{ .Values.storage.name }}
           mountPath: /home/postgres/pgdata
         - name: settings
           mountPath: /etc/pgherd
           readOnly: true
-        - name: secrets
-          mountPath: /etc/pgherd-secrets
+        {{- range $volume, $_ := $logins }}
+        - name: {{ $volume }}
+          mountPath: /etc/pgherd-{{ $volume }}
           readOnly: true
+        {{- end }}
         - name: run
           mountPath: /run/postgresql
         - name: shared-memory
           mountPath: /dev/shm
         - name: tmp
           mountPath: /tmp
-        {{- if .Values.etcd3.tlsSecret }}
-        - name: etcd-tls
-          mountPath: /etc/pgherd-etcd-tls
-          readOnly: true
-        {{- end }}
-        {{- if .Values.etcd3.credentialsSecret }}
-        - name: etcd-credentials
-          mountPath: /etc/pgherd-etcd-credentials
+        {{- if $r.hasTls }}
+        - name: tls
+          mountPath: /etc/pgherd-tls
           readOnly: true
         {{- end }}
         {{- if .Values.backups }}
         - name: backups
           mountPath: /backups
         {{- end }}
+        {{- with .Values.volumeMounts }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+      {{- with .Values.sidecars }}
+      {{- toYaml . | nindent 6 }}
+      {{- end }}
       volumes:
       - name: settings
         configMap:
-          name: {{ .Release.Name }}-settings
-      - name: secrets
+          name: {{ $r.name }}-settings
+      {{- range $volume, $secret := $logins }}
+      - name: {{ $volume }}
         secret:
-          secretName: {{ .Values.secret | default .Release.Name }}
+          secretName: {{ $secret }}
           defaultMode: 0440
+      {{- end }}
       # For the sockets of PostgreSQL and the file with passwords.
       - name: run
         emptyDir:
@@ -200,17 +176,11 @@ spec:
           medium: Memory
       - name: tmp
         emptyDir: {}
-      {{- with .Values.etcd3.tlsSecret }}
-      - name: etcd-tls
-        secret:
-          secretName: {{ . }}
-          defaultMode: 0440
+      {{- if $r.hasTls }}
+      {{- include "pgherd.tlsVolume" $r | nindent 6 }}
       {{- end }}
-      {{- with .Values.etcd3.credentialsSecret }}
-      - name: etcd-credentials
-        secret:
-          secretName: {{ . }}
-          defaultMode: 0440
+      {{- with .Values.volumes }}
+      {{- toYaml . | nindent 6 }}
       {{- end }}
       {{- with .Values.backups }}
       - name: backups
@@ -231,18 +201,18 @@ spec:
       {{- end }}
       resources:
         requests:
-          storage: {{ .Values.storage.size }}
+          storage: {{ $r.claimSize }}
       {{- end }}
 ---
 # When nodes are drained, one member after the other is moved.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ $r.name }}
   labels:
-    {{- include "labels" . | nindent 4 }}
+    {{- toYaml $r.selector | nindent 4 }}
 spec:
   maxUnavailable: 1
   selector:
     matchLabels:
-      {{- include "labels" . | nindent 6 }}
+      {{- toYaml $r.selector | nindent 6 }}

@@ -1,14 +1,17 @@
+{{- $r := include "pgherd.release" . | fromJson -}}
+{{- /* Without Helm, a new label in `labels.common` reaches the services although Kubernetes refuses it for the pods. */ -}}
+{{- $members := pick $r.selector "application" .Values.labels.cluster -}}
 # For writes. The members label their pods with their role.
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ $r.name }}
   labels:
-    {{- include "labels" . | nindent 4 }}
-spec:
-  {{- if not (include "endpoints" .) }}
+    {{- toYaml $r.selector | nindent 4 }}
+{{- include "pgherd.serviceOptions" .Values.service }}
+  {{- if not $r.hasEndpoints }}
   selector:
-    {{- include "labels" . | nindent 4 }}
+    {{- toYaml $members | nindent 4 }}
     {{ .Values.labels.role }}: {{ .Values.labels.primary }}
   {{- end }}
   ports:
@@ -19,29 +22,29 @@ spec:
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .Release.Name }}-replicas
+  name: {{ $r.name }}-replicas
   labels:
-    {{- include "labels" . | nindent 4 }}
-spec:
+    {{- toYaml $r.selector | nindent 4 }}
+{{- include "pgherd.serviceOptions" .Values.replicasService }}
   selector:
-    {{- include "labels" . | nindent 4 }}
+    {{- toYaml $members | nindent 4 }}
     {{ .Values.labels.role }}: replica
   ports:
   - name: postgresql
     port: 5432
 ---
-# Gives each pod a DNS name: {{ .Release.Name }}-0.{{ .Release.Name }}-members.
+# Gives each pod a DNS name: {{ $r.name }}-0.{{ $r.name }}-members.
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .Release.Name }}-members
+  name: {{ $r.name }}-members
   labels:
-    {{- include "labels" . | nindent 4 }}
+    {{- toYaml $r.selector | nindent 4 }}
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
   selector:
-    {{- include "labels" . | nindent 4 }}
+    {{- toYaml $members | nindent 4 }}
   ports:
   - name: postgresql
     port: 5432
@@ -54,7 +57,7 @@ spec:
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ $r.name }}
   {{- with .Values.serviceMonitor.labels }}
   labels:
     {{- toYaml . | nindent 4 }}
@@ -62,10 +65,10 @@ metadata:
 spec:
   selector:
     matchLabels:
-      {{- include "labels" . | nindent 6 }}
+      {{- toYaml $r.selector | nindent 6 }}
   endpoints:
-  {{- $job := dict "targetLabel" "job" "replacement" (printf "pgherd-%s" .Release.Name) }}
-  {{- $scope := dict "targetLabel" "scope" "replacement" .Release.Name }}
+  {{- $job := dict "targetLabel" "job" "replacement" (printf "pgherd-%s" $r.name) }}
+  {{- $scope := dict "targetLabel" "scope" "replacement" $r.name }}
   {{- $endpoint := dict "port" "restapi" "path" "/metrics" "honorLabels" true "relabelings" (list $job $scope) }}
   {{- if dig "restapi" "certfile" "" .Values.config }}
   {{- $endpoint = set $endpoint "scheme" "https" }}

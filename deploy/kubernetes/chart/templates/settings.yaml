@@ -1,27 +1,42 @@
-{{- range list "consul" "etcd" "exhibitor" "name" "scope" "zookeeper" }}
-{{- if hasKey $.Values.config . }}
-{{- fail (printf "remove config.%s: the chart sets all names, and the DCS can only be Kubernetes or etcd3" .) }}
+{{- $r := include "pgherd.release" . | fromJson -}}
+{{- include "pgherd.refusals" . -}}
+{{- /* All members must agree on these parameters, so they read them only from the dynamic configuration. */ -}}
+{{- $config := deepCopy .Values.config }}
+{{- range $name, $value := (.Values.config.postgresql).parameters }}
+{{- if has (lower $name) (list "wal_level" "hot_standby" "max_connections" "max_wal_senders" "wal_keep_segments"
+  "wal_keep_size" "max_prepared_transactions" "max_locks_per_transaction" "track_commit_timestamp"
+  "max_replication_slots" "max_worker_processes" "wal_log_hints") }}
+{{- $_ := unset $config.postgresql.parameters $name }}
+{{- $_ := mergeOverwrite $config (dict "bootstrap" (dict "dcs" (dict "postgresql" (dict "parameters" (dict $name $value))))) }}
 {{- end }}
 {{- end }}
-{{- range list "labels" "scope_label" "role_label" "leader_label_value" "follower_label_value" }}
-{{- if hasKey (dig "kubernetes" dict $.Values.config) . }}
-{{- fail (printf "remove config.kubernetes.%s: set `labels`, which the services use, too" .) }}
+{{- /* The agent logs in at the socket without a password, so that it can set the passwords of a changed secret. */}}
+{{- $own := $config.postgresql | default dict }}
+{{- $superuser := dig "authentication" "superuser" "username" "postgres" $own }}
+{{- $replicator := dig "authentication" "replication" "username" "replicator" $own }}
+{{- $socket := dict "pg_ident" (list (printf "pod /. %s" $superuser) (printf "pod /. %s" $replicator)) "pg_hba" (list
+  (printf "local all %s peer map=pod" $superuser) (printf "local replication %s peer map=pod" $replicator)) }}
+{{- /* The chart cannot add its lines to rules that are in the dynamic configuration, or in other files. */}}
+{{- $hasSocket := not (or (pick ($own.parameters | default dict) "hba_file" "ident_file")
+  (and (contains "map=" (toJson $own.pg_hba)) (not $own.pg_ident))) }}
+{{- range $key, $lines := $own }}
+{{- if and (regexMatch "^pg_(hba|ident)" $key) (not (and $lines (kindIs "slice" $lines))) }}{{ $hasSocket = false }}{{ end }}
 {{- end }}
+{{- range $key, $lines := $own }}
+{{- with and $hasSocket (regexFind "^pg_(hba|ident)" $key) }}{{ $_ := set $own $key (concat (get $socket .) $lines) }}{{ end }}
 {{- end }}
-{{- if and .Values.etcd3.hosts (hasKey .Values.config "kubernetes") }}
-{{- fail "remove config.kubernetes: with etcd3.hosts, the state of the cluster is in etcd" }}
-{{- else if and (not .Values.etcd3.hosts) (hasKey .Values.config "etcd3") }}
-{{- fail "set etcd3.hosts; config.etcd3 can only add settings to it" }}
-{{- end -}}
+{{- $tls := dict "ssl" "on" "ssl_cert_file" "/etc/pgherd-tls/tls.crt" "ssl_key_file" "/etc/pgherd-tls/tls.key" }}
+{{- /* Plain manifests may be for a cluster that has its own certificate, so their default is only for a new one. */}}
+{{- $isTlsCertain := or $r.isLive $r.tlsSecret (kindIs "bool" (.Values.tls).enabled) -}}
 # The configuration of the members. It has none of their labels, because `pgherdctl remove` and the members use these to
 # find the ConfigMaps with the state of the cluster.
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  name: {{ .Release.Name }}-settings
+  name: {{ $r.name }}-settings
 data:
   defaults.yml: |
-    scope: {{ .Release.Name }}
+    scope: {{ $r.name }}
     {{- if .Values.etcd3.hosts }}
     etcd3:
       hosts: {{ toJson .Values.etcd3.hosts }}
@@ -36,7 +51,7 @@ data:
       {{- end }}
     {{- else }}
     kubernetes:
-      labels: {{ include "map" .Values.labels.common }}
+      labels: {{ omit $r.selector .Values.labels.cluster | toJson }}
       {{- if ne .Values.labels.cluster "cluster-name" }}
       scope_label: {{ .Values.labels.cluster }}
       {{- end }}
@@ -47,7 +62,7 @@ data:
       leader_label_value: {{ .Values.labels.primary }}
       standby_leader_label_value: {{ .Values.labels.primary }}
       {{- end }}
-      {{- if include "endpoints" . }}
+      {{- if $r.hasEndpoints }}
       ports: [{name: postgresql, port: 5432}]
       {{- end }}
     {{- end }}
@@ -58,7 +73,7 @@ data:
       listen: 0.0.0.0:8008
       # Commands need this login. Without it, everyone who reaches the port can stop the server.
       authentication: {username: operator, password_file: /etc/pgherd-secrets/restapi}
-    # Read only when a member creates the cluster. Later changes are made with `pgherdctl edit-config`.
+    # Read when a member creates the cluster. Without Helm, later changes are made with `pgherdctl edit-config`.
     bootstrap:
       dcs:
         # Without fast failover, a lost node is replaced after this time.
@@ -82,6 +97,14 @@ data:
           use_slots: true
           # A former primary follows the new one without a new copy of all data.
           use_pg_rewind: true
+          {{- if and $r.isNew ((.Values.resources).limits).memory }}
+          # The agent computes `shared_buffers` and other parameters from the memory limit.
+          memory: 100%
+          {{- end }}
+          {{- if not $isTlsCertain }}
+          parameters:
+            {{- toYaml $tls | nindent 12 }}
+          {{- end }}
       initdb:
       # With checksums, PostgreSQL reports damaged pages instead of returning them.
       - data-checksums
@@ -109,9 +132,20 @@ data:
       parameters:
         unix_socket_directories: /run/postgresql
         password_encryption: scram-sha-256
+        {{- if and $isTlsCertain $r.hasTls }}
+        {{- toYaml $tls | nindent 8 }}
+        {{- else if kindIs "bool" (.Values.tls).enabled }}
+        ssl: "off"
+        {{- end }}
+      {{- if $hasSocket }}
+      # Within the pod, the agent and `psql` need no password, whichever name the platform gives to their user.
+      use_unix_socket: true
+      use_unix_socket_repl: true
+      pg_ident:
+      {{- toYaml $socket.pg_ident | nindent 6 }}
+      {{- end }}
       pg_hba:
-      # `kubectl exec POD -- psql` needs no password.
-      - local all postgres peer
+      {{- toYaml (ternary $socket.pg_hba (list "local all postgres peer") $hasSocket) | nindent 6 }}
       - host all all all scram-sha-256
       - host replication replicator all scram-sha-256
   {{- if .Values.etcd3.hosts }}
@@ -133,7 +167,7 @@ data:
       sleep 2
     done
   {{- end }}
-  {{- with .Values.config }}
+  {{- with $config }}
   overrides.yml: |
     {{- toYaml . | nindent 4 }}
   {{- end }}

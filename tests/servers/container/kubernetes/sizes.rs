@@ -42,3 +42,19 @@ fn every_change_of_the_size_leaves_a_leader() {
         }
     });
 }
+
+#[test]
+#[ignore = "release: needs nodes of Kubernetes"]
+fn a_member_returns_to_a_volume_whose_wal_is_gone() {
+    nodes::run(|| {
+        let (mut release, mut helm) = Release::install("config: {postgresql: {parameters: {wal_keep_size: 16MB}}}");
+        release.step("replicas 3-2-3", 1, |release| {
+            helm.upgrade("replicas: 2");
+            release.size = 2;
+            release.on_leader("for _ in $(seq 8); do sql 'SELECT pg_switch_wal(); CHECKPOINT'; done");
+            helm.upgrade("replicas: 3");
+            release.size = 3;
+        });
+        assert!(release.on_leader("inside pgherdctl op list").contains("reinit"), "the member has not needed a copy");
+    });
+}

@@ -138,7 +138,7 @@ const WRONG_PODS: &[Mistake] = &[
 
 /// Prints what a failed upgrade must leave as it was, for a member and for the pod that will replace it.
 const STATE: &str = "
-    sql 'SHOW work_mem; SHOW shared_preload_libraries; SELECT name FROM pg_settings WHERE pending_restart'
+    sql 'SHOW work_mem; SHOW shared_preload_libraries; SELECT name FROM pg_file_settings WHERE error IS NOT NULL'
     field .spec.containers[0].image; field .spec.containers[0].resources
     kubectl get statefulset/shop service/shop configmap/shop-settings pvc/data-$pod \
       -o 'jsonpath={range .items[*]}{.spec.template}{.spec.selector}{.spec.resources}{.data}{end}'";

@@ -1,0 +1,344 @@
+//! The steps that bring the members to the StatefulSet and the ConfigMap of their release.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
+
+use super::members::Members;
+use super::objects::ReleaseObjects;
+use super::pods::{MemberPod, replicas};
+use super::values::{ChartValues, MemberSettings, ParameterLack, SharedSettings, lack, leaves};
+use super::waiting::{Seen, say, until};
+use crate::cluster::tags::is_truthy;
+use crate::cluster::{ClusterView, Member, MemberReport, PostgresState, Role};
+use crate::config::by_role::SettingsRole;
+use crate::io::failure::Failure;
+use crate::postgres::REMOVED_WAL_ADVICE;
+use pgherd_answers::answers::servers::{wrong_access_rules, wrong_parameters};
+use pgherd_answers::conditions::{Facts, Health};
+use pgherd_answers::view::{self, ClusterTiming, Groups, ServerReport, ServerReports};
+
+/// The states in which the size of the data decides how long a member takes.
+const LONG_STATES: [PostgresState; 3] =
+    [PostgresState::CreatingReplica, PostgresState::CustomBootstrap, PostgresState::BootstrapStarting];
+
+/// How long an agent may take to apply its files and to publish a pending restart, besides a cycle.
+const SETTLE_TIME: Duration = Duration::from_secs(1);
+
+/// Whether the objects are those of the upgrade, or the restored ones.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Direction {
+    Forward,
+    /// `has_same_pods`: the upgrade has not changed the pods' template, so the running agents have read its settings.
+    Back {
+        has_same_pods: bool,
+    },
+}
+
+pub(super) struct Convergence<'a> {
+    values: &'a ChartValues,
+    objects: &'a ReleaseObjects<'a>,
+    members: Members,
+    /// `None`: the release is being installed.
+    old: Option<&'a MemberSettings>,
+    new: &'a MemberSettings,
+    direction: Direction,
+}
+
+/// Waits until only the first pods are left.
+pub(super) async fn wait_for_removal(
+    values: &ChartValues,
+    objects: &ReleaseObjects<'_>,
+    count: u64,
+) -> Result<(), Failure> {
+    until(values.patience(), async || {
+        let left = objects.pods().await?.into_iter().find(|pod| pod.ordinal >= count);
+        Ok(Seen::unless(left.map(|pod| format!("the pod {} has not ended", pod.name))))
+    })
+    .await
+}
+
+impl<'a> Convergence<'a> {
+    pub(super) fn new(
+        values: &'a ChartValues,
+        objects: &'a ReleaseObjects<'a>,
+        old: Option<&'a MemberSettings>,
+        new: &'a MemberSettings,
+        direction: Direction,
+    ) -> Result<Self, Failure> {
+        Ok(Self { values, objects, members: Members::open(values, new)?, old, new, direction })
+    }
+
+    pub(super) async fn run(&self) -> Result<(), Failure> {
+        let set = self.objects.stateful_set().await?;
+        wait_for_removal(self.values, self.objects, replicas(&set)).await?;
+        self.change_shared_settings().await?;
+        if replicas(&set) == 0 {
+            return Ok(());
+        }
+        self.prepare_pods(&set).await?;
+        if let Err(error) = self.wait_for_members(&set).await {
+            let _ = self.members.ctl("explain", &[]).await;
+            return Err(error);
+        }
+        // A new cluster has its dynamic configuration only now, which may be that of a backup.
+        self.change_shared_settings().await?;
+        if self.replace_pods().await? {
+            self.wait_for_members(&set).await?;
+        }
+        let view = self.wait_for_parameters().await?;
+        if view.members.iter().any(|it| it.data.get("pending_restart").is_some_and(is_truthy)) {
+            self.roll(&[]).await?;
+        }
+        match self.direction {
+            Direction::Forward => self.wait_for_the_rest(&set).await,
+            Direction::Back { .. } => Ok(()),
+        }
+    }
+
+    /// Gives the pods their new files. Replaces outdated pods that are not ready: the change may be their cure, and
+    /// `roll` needs all members.
+    async fn prepare_pods(&self, set: &Value) -> Result<(), Failure> {
+        let pods = self.objects.pods().await?;
+        let has_data_in_pods =
+            set["spec"]["volumeClaimTemplates"].is_null() && self.members.view().await?.system_id().is_some();
+        let has_no_copy = replicas(set) == 1 || pods.iter().all(|pod| pod.obstacle.is_some());
+        if has_data_in_pods && has_no_copy && pods.iter().any(|pod| !pod.is_current) {
+            return Err(Failure::new("with storage.ephemeral, a new pod needs another ready member that has the data"));
+        }
+        for pod in pods {
+            if self.old.is_some() && !pod.is_current && pod.obstacle.is_some() {
+                say(&format!("Replacing {}, which is not ready", pod.name));
+                self.objects.delete(&pod).await?;
+            } else {
+                self.objects.refresh_files(&pod).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Changes the dynamic configuration, and takes back what an interrupted or failed upgrade has changed in it.
+    async fn change_shared_settings(&self) -> Result<(), Failure> {
+        let Some(present) = self.members.view().await?.config_document().map(|it| leaves(&json!(it))) else {
+            return Ok(());
+        };
+        let present = |path: &String| present.get(path).cloned().unwrap_or_default();
+        let saved = self.objects.saved().await?;
+        let mut wanted: SharedSettings = saved.iter().flat_map(|saved| saved.shared.clone()).collect();
+        if self.direction == Direction::Forward {
+            wanted.extend(self.values.shared_settings(self.old.unwrap_or(self.new), self.new));
+        }
+        wanted.retain(|path, value| present(path) != *value);
+        if wanted.is_empty() {
+            return Ok(());
+        }
+        if let Some(mut saved) = saved {
+            wanted.keys().for_each(|path| _ = saved.shared.entry(path.clone()).or_insert_with(|| present(path)));
+            self.objects.save(&saved).await?;
+        }
+        let options = Vec::from_iter(wanted.iter().map(|(path, value)| format!("--set={path}={value}")));
+        let consent = if self.direction == Direction::Forward { "--yes" } else { "--force" };
+        self.members.ctl("edit-config", &Vec::from_iter(options.iter().map(String::as_str).chain([consent]))).await
+    }
+
+    /// Waits until all pods are ready, one of them leads, and the agents in current pods have read their files. A
+    /// member may need its new settings, a larger volume or the removal of another member to become ready.
+    async fn wait_for_members(&self, set: &Value) -> Result<(), Failure> {
+        let mut reloaded = BTreeSet::new();
+        let had = self.objects.saved().await?.and_then(|saved| saved.spec["replicas"].as_u64()).unwrap_or_default();
+        let mut added = BTreeSet::from_iter((had..replicas(set)).map(|it| format!("{}-{it}", self.values.name)));
+        until(self.values.patience(), async || {
+            let (pods, view) = (self.objects.pods().await?, self.members.view().await?);
+            // With other settings, an agent that has crashed may start.
+            if let Some(broken) = broken(&pods).filter(|_| self.old.is_none_or(|old| old == self.new)) {
+                return Err(broken);
+            }
+            if self.direction == Direction::Forward {
+                self.objects.grow_claims(set).await?;
+            }
+            let mut missing = Vec::from_iter(pods.iter().filter_map(|pod| pod.obstacle.clone()));
+            if pods.len() as u64 != replicas(set) {
+                missing.push(format!("a pod is missing; see `kubectl describe statefulset {}`", self.values.name));
+            }
+            if pods.iter().any(|pod| pod.obstacle.is_none() && view.has_lock(&pod.name)) {
+                missing.extend(self.forget_removed(&view, replicas(set)).await);
+                self.renew_stale_data(&view, &mut added).await?;
+            } else {
+                missing.push("no pod that is ready leads".to_owned());
+            }
+            // The settings may name files that an outdated pod does not have.
+            let must_reload = self.direction != Direction::Back { has_same_pods: false };
+            for pod in pods.iter().filter(|pod| must_reload && pod.is_current) {
+                let Some(member) = view.member(&pod.name).filter(|_| !reloaded.contains(&pod.name)) else { continue };
+                match self.members.reload(member).await? {
+                    Some(why) => missing.push(why),
+                    None => _ = reloaded.insert(pod.name.clone()),
+                }
+            }
+            // At an installation over the pods of another StatefulSet, Kubernetes replaces them.
+            let adopted = pods.iter().find(|pod| self.old.is_none() && !pod.is_current);
+            missing.extend(adopted.map(|pod| format!("the pod {} has not been replaced", pod.name)));
+            let is_busy = |it: &&Member| it.state().is_some_and(|state| LONG_STATES.contains(&state));
+            Ok(match view.members.iter().find(is_busy) {
+                Some(member) => Seen::Working(format!("{} gets its data", member.name)),
+                None => Seen::unless(missing.into_iter().next()),
+            })
+        })
+        .await
+    }
+
+    /// Lets the leader forget the members beyond the first ones. Returns why it still expects one.
+    async fn forget_removed(&self, view: &ClusterView, count: u64) -> Option<String> {
+        let shown = view::members(&self.values.name, Groups::Plain, view, false);
+        // Some members are only known by their slots, in whose names `_` replaces `-`.
+        let missing = shown.parts.iter().flat_map(|part| &part.missing);
+        let ordinals = missing.filter_map(|member| member.name.rsplit(['-', '_']).next()?.parse::<u64>().ok());
+        for name in ordinals.filter(|it| *it >= count).map(|ordinal| format!("{}-{ordinal}", self.values.name)) {
+            if view::is_expected(view, &name.as_str().into())
+                && let Err(error) = self.members.ctl("forget", &[&name, "--yes"]).await
+            {
+                return Some(error.to_string());
+            }
+        }
+        None
+    }
+
+    /// Gives an added member a new copy, once, if its volume has old data for which the leader has no WAL any more.
+    async fn renew_stale_data(&self, view: &ClusterView, added: &mut BTreeSet<String>) -> Result<(), Failure> {
+        for member in &view.members {
+            let is_stale = MemberReport::of(&member.data).failure.is_some_and(|it| it.ends_with(REMOVED_WAL_ADVICE));
+            if is_stale && added.remove(member.name.as_str()) {
+                self.members.ctl("reinit", &[&member.name, "--yes"]).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Replaces the outdated pods, that of the leader last. `false`: there are none.
+    async fn replace_pods(&self) -> Result<bool, Failure> {
+        let (pods, view) = (self.objects.pods().await?, self.members.view().await?);
+        let mut outdated = Vec::from_iter(pods.iter().filter(|pod| !pod.is_current).map(|pod| pod.name.as_str()));
+        if outdated.is_empty() {
+            return Ok(false);
+        }
+        // Without names, `roll` takes all members. So the next leader has no pending restart.
+        if outdated.iter().any(|name| view.has_lock(name)) {
+            outdated.clear();
+        }
+        self.roll(&[&outdated[..], &["--reboot", "pgherd chart-hook restart {member}"]].concat()).await.map(|()| true)
+    }
+
+    /// Runs `pgherdctl roll`, and ends it early if a new pod is broken.
+    async fn roll(&self, args: &[&str]) -> Result<(), Failure> {
+        let limit = format!("--timeout={}s", self.values.patience().as_secs());
+        let args = [args, &["--yes", &limit]].concat();
+        // `roll` does not begin while a replica lags, although the pod of that replica may be ready.
+        until(self.values.patience(), async || self.members.refusal("roll", &args).await.map(Seen::unless)).await?;
+        let watch = async {
+            loop {
+                sleep(Duration::from_secs(2)).await;
+                if let Some(broken) = self.objects.pods().await.ok().and_then(|pods| broken(&pods)) {
+                    return broken;
+                }
+            }
+        };
+        let Err(error) = self.members.ctl_unless("roll", &args, watch).await else {
+            return Ok(());
+        };
+        // The pod and its log are gone when the upgrade has been taken back.
+        let _ = self.members.ctl("explain", &[]).await;
+        Err(self.objects.pods().await?.into_iter().find_map(|pod| pod.obstacle).map_or(error, Failure::new))
+    }
+
+    async fn reports(&self, view: &ClusterView) -> ServerReports {
+        let mut reports = ServerReports::new();
+        // With an external etcd, the cluster may have members outside of this release.
+        for member in view.members.iter().filter(|member| member.name.starts_with(&self.values.name)) {
+            let report = self.members.health(member).await.map(|health| ServerReport { health, ahead_ms: (0, 0) });
+            reports.insert(member.name.clone(), report);
+        }
+        reports
+    }
+
+    /// Waits until all servers have loaded the settings. Returns a state of the cluster that shows pending restarts.
+    async fn wait_for_parameters(&self) -> Result<Arc<ClusterView>, Failure> {
+        let new = self.new.document();
+        let old = match self.direction {
+            Direction::Forward => self.values.tolerated(self.old),
+            Direction::Back { .. } => self.old.map(MemberSettings::document).unwrap_or_default(),
+        };
+        let (cluster, mut since) = (&self.values.name, Instant::now());
+        until(self.values.patience(), async || {
+            let view = self.members.view().await?;
+            let is_settled = since.elapsed() > ClusterTiming::of(&view).loop_wait + SETTLE_TIME;
+            let reports = self.reports(&view).await;
+            let wrong = wrong_access_rules(cluster, &reports).or_else(|| wrong_parameters(cluster, &reports, |_| true));
+            // Until an agent has applied its files, it reports the mistakes of the earlier ones.
+            if let Some(wrong) = wrong {
+                return if is_settled { Err(Failure::new(wrong.text)) } else { Ok(Seen::NotYet(wrong.text)) };
+            }
+            for (name, report) in reports {
+                let role = view.member(&name).and_then(Member::role).and_then(SettingsRole::of);
+                let why = match report.map(|it| lack(role.unwrap_or(SettingsRole::Replica), &old, &new, &it.health)) {
+                    Ok(None) => continue,
+                    Ok(Some(ParameterLack::Unknown(_) | ParameterLack::Overridden(_)))
+                        if self.direction != Direction::Forward =>
+                    {
+                        continue;
+                    }
+                    Ok(Some(ParameterLack::Unknown(parameter))) => {
+                        return Err(Failure::new(format!("PostgreSQL of {name} has no parameter {parameter}")));
+                    }
+                    Ok(Some(ParameterLack::Overridden(reset))) => {
+                        return Err(Failure::new(format!("{name} overrides a parameter; run there: {reset}")));
+                    }
+                    Ok(Some(ParameterLack::NotLoaded)) => "PostgreSQL has not loaded its settings".to_owned(),
+                    Ok(Some(ParameterLack::Differs(parameter))) => format!("{parameter} does not have its value"),
+                    Err(why) => why,
+                };
+                since = Instant::now();
+                return Ok(Seen::NotYet(format!("{name}: {why}")));
+            }
+            Ok(if is_settled { Seen::Done(view) } else { Seen::NotYet("the members apply their settings".to_owned()) })
+        })
+        .await
+    }
+
+    /// Waits for the declared objects, the passwords, the volumes and PgBouncer.
+    async fn wait_for_the_rest(&self, set: &Value) -> Result<(), Failure> {
+        until(self.values.patience(), async || {
+            if let Some(claim) = self.objects.grow_claims(set).await? {
+                return Ok(Seen::NotYet(format!("a volume has not grown; see `kubectl describe pvc {claim}`")));
+            }
+            if self.values.has_pgbouncer && !self.objects.is_pgbouncer_ready().await? {
+                let pods = format!("--selector pgherd/pgbouncer={}", self.values.name);
+                return Ok(Seen::NotYet(format!("PgBouncer is not ready; see `kubectl logs {pods}`")));
+            }
+            let unready = self.objects.pods().await?.into_iter().find_map(|pod| pod.obstacle);
+            Ok(Seen::unless(unready.or(self.undeclared(&*self.members.view().await?).await)))
+        })
+        .await
+    }
+
+    /// Why the roles, databases and extensions are not as declared.
+    async fn undeclared(&self, view: &ClusterView) -> Option<String> {
+        // A standby cluster has what its source has.
+        if view.leader_member().and_then(Member::role) == Some(Role::StandbyLeader) {
+            return None;
+        }
+        let reports = self.reports(view).await;
+        let (name, _) = reports.iter().find(|(_, it)| !it.as_ref().is_ok_and(|it| it.health.is_as_declared()))?;
+        let shown = view::members(&self.values.name, Groups::Plain, view, false);
+        let health = Health::of(&Facts { servers: Some(&reports), ..Facts::of(&shown, 0) });
+        let cause = health.present().find(|condition| condition.kind.topic == "declared");
+        Some(cause.map_or_else(|| format!("{name} is not as declared"), |condition| condition.text.clone()))
+    }
+}
+
+/// The failure of a current pod that does not become ready by waiting.
+fn broken(pods: &[MemberPod]) -> Option<Failure> {
+    pods.iter().filter(|pod| pod.is_current && pod.is_broken).find_map(|pod| pod.obstacle.clone()).map(Failure::new)
+}
