@@ -16,6 +16,9 @@ _pgherd() {
             ",$1")
                 cmd="pgherd"
                 ;;
+            pgherd,chart-hook)
+                cmd="pgherd__subcmd__chart__subcmd__hook"
+                ;;
             pgherd,container)
                 cmd="pgherd__subcmd__container"
                 ;;
@@ -54,6 +57,33 @@ _pgherd() {
                 ;;
             pgherd,up)
                 cmd="pgherd__subcmd__up"
+                ;;
+            pgherd__subcmd__chart__subcmd__hook,after)
+                cmd="pgherd__subcmd__chart__subcmd__hook__subcmd__after"
+                ;;
+            pgherd__subcmd__chart__subcmd__hook,before)
+                cmd="pgherd__subcmd__chart__subcmd__hook__subcmd__before"
+                ;;
+            pgherd__subcmd__chart__subcmd__hook,help)
+                cmd="pgherd__subcmd__chart__subcmd__hook__subcmd__help"
+                ;;
+            pgherd__subcmd__chart__subcmd__hook,restart)
+                cmd="pgherd__subcmd__chart__subcmd__hook__subcmd__restart"
+                ;;
+            pgherd__subcmd__chart__subcmd__hook__subcmd__help,after)
+                cmd="pgherd__subcmd__chart__subcmd__hook__subcmd__help__subcmd__after"
+                ;;
+            pgherd__subcmd__chart__subcmd__hook__subcmd__help,before)
+                cmd="pgherd__subcmd__chart__subcmd__hook__subcmd__help__subcmd__before"
+                ;;
+            pgherd__subcmd__chart__subcmd__hook__subcmd__help,help)
+                cmd="pgherd__subcmd__chart__subcmd__hook__subcmd__help__subcmd__help"
+                ;;
+            pgherd__subcmd__chart__subcmd__hook__subcmd__help,restart)
+                cmd="pgherd__subcmd__chart__subcmd__hook__subcmd__help__subcmd__restart"
+                ;;
+            pgherd__subcmd__help,chart-hook)
+                cmd="pgherd__subcmd__help__subcmd__chart__subcmd__hook"
                 ;;
             pgherd__subcmd__help,container)
                 cmd="pgherd__subcmd__help__subcmd__container"
@@ -94,6 +124,15 @@ _pgherd() {
             pgherd__subcmd__help,up)
                 cmd="pgherd__subcmd__help__subcmd__up"
                 ;;
+            pgherd__subcmd__help__subcmd__chart__subcmd__hook,after)
+                cmd="pgherd__subcmd__help__subcmd__chart__subcmd__hook__subcmd__after"
+                ;;
+            pgherd__subcmd__help__subcmd__chart__subcmd__hook,before)
+                cmd="pgherd__subcmd__help__subcmd__chart__subcmd__hook__subcmd__before"
+                ;;
+            pgherd__subcmd__help__subcmd__chart__subcmd__hook,restart)
+                cmd="pgherd__subcmd__help__subcmd__chart__subcmd__hook__subcmd__restart"
+                ;;
             *)
                 ;;
         esac
@@ -101,7 +140,7 @@ _pgherd() {
 
     case "${cmd}" in
         pgherd)
-            opts="-i -p -h -V --validate-config --generate-sample-config --generate-config --spilo-config --dsn --ignore-listen-port --print --help --version container dcs demo init join reset up etcd rules replay guard supervise help"
+            opts="-i -p -h -V --validate-config --generate-sample-config --generate-config --spilo-config --dsn --ignore-listen-port --print --help --version container dcs demo init join reset up etcd rules replay guard supervise chart-hook help"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 1 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0
@@ -111,6 +150,132 @@ _pgherd() {
                     COMPREPLY=($(compgen -f "${cur}"))
                     return 0
                     ;;
+                *)
+                    COMPREPLY=()
+                    ;;
+            esac
+            COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+            return 0
+            ;;
+        pgherd__subcmd__chart__subcmd__hook)
+            opts="-h --help before after restart help"
+            if [[ ${cur} == -* || ${COMP_CWORD} -eq 2 ]] ; then
+                COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+                return 0
+            fi
+            case "${prev}" in
+                *)
+                    COMPREPLY=()
+                    ;;
+            esac
+            COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+            return 0
+            ;;
+        pgherd__subcmd__chart__subcmd__hook__subcmd__after)
+            opts="-h --help"
+            if [[ ${cur} == -* || ${COMP_CWORD} -eq 3 ]] ; then
+                COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+                return 0
+            fi
+            case "${prev}" in
+                *)
+                    COMPREPLY=()
+                    ;;
+            esac
+            COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+            return 0
+            ;;
+        pgherd__subcmd__chart__subcmd__hook__subcmd__before)
+            opts="-h --help"
+            if [[ ${cur} == -* || ${COMP_CWORD} -eq 3 ]] ; then
+                COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+                return 0
+            fi
+            case "${prev}" in
+                *)
+                    COMPREPLY=()
+                    ;;
+            esac
+            COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+            return 0
+            ;;
+        pgherd__subcmd__chart__subcmd__hook__subcmd__help)
+            opts="before after restart help"
+            if [[ ${cur} == -* || ${COMP_CWORD} -eq 3 ]] ; then
+                COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+                return 0
+            fi
+            case "${prev}" in
+                *)
+                    COMPREPLY=()
+                    ;;
+            esac
+            COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+            return 0
+            ;;
+        pgherd__subcmd__chart__subcmd__hook__subcmd__help__subcmd__after)
+            opts=""
+            if [[ ${cur} == -* || ${COMP_CWORD} -eq 4 ]] ; then
+                COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+                return 0
+            fi
+            case "${prev}" in
+                *)
+                    COMPREPLY=()
+                    ;;
+            esac
+            COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+            return 0
+            ;;
+        pgherd__subcmd__chart__subcmd__hook__subcmd__help__subcmd__before)
+            opts=""
+            if [[ ${cur} == -* || ${COMP_CWORD} -eq 4 ]] ; then
+                COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+                return 0
+            fi
+            case "${prev}" in
+                *)
+                    COMPREPLY=()
+                    ;;
+            esac
+            COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+            return 0
+            ;;
+        pgherd__subcmd__chart__subcmd__hook__subcmd__help__subcmd__help)
+            opts=""
+            if [[ ${cur} == -* || ${COMP_CWORD} -eq 4 ]] ; then
+                COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+                return 0
+            fi
+            case "${prev}" in
+                *)
+                    COMPREPLY=()
+                    ;;
+            esac
+            COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+            return 0
+            ;;
+        pgherd__subcmd__chart__subcmd__hook__subcmd__help__subcmd__restart)
+            opts=""
+            if [[ ${cur} == -* || ${COMP_CWORD} -eq 4 ]] ; then
+                COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+                return 0
+            fi
+            case "${prev}" in
+                *)
+                    COMPREPLY=()
+                    ;;
+            esac
+            COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+            return 0
+            ;;
+        pgherd__subcmd__chart__subcmd__hook__subcmd__restart)
+            opts="-h --help"
+            if [[ ${cur} == -* || ${COMP_CWORD} -eq 3 ]] ; then
+                COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+                return 0
+            fi
+            case "${prev}" in
                 *)
                     COMPREPLY=()
                     ;;
@@ -237,8 +402,64 @@ _pgherd() {
             return 0
             ;;
         pgherd__subcmd__help)
-            opts="container dcs demo init join reset up etcd rules replay guard supervise help"
+            opts="container dcs demo init join reset up etcd rules replay guard supervise chart-hook help"
             if [[ ${cur} == -* || ${COMP_CWORD} -eq 2 ]] ; then
+                COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+                return 0
+            fi
+            case "${prev}" in
+                *)
+                    COMPREPLY=()
+                    ;;
+            esac
+            COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+            return 0
+            ;;
+        pgherd__subcmd__help__subcmd__chart__subcmd__hook)
+            opts="before after restart"
+            if [[ ${cur} == -* || ${COMP_CWORD} -eq 3 ]] ; then
+                COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+                return 0
+            fi
+            case "${prev}" in
+                *)
+                    COMPREPLY=()
+                    ;;
+            esac
+            COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+            return 0
+            ;;
+        pgherd__subcmd__help__subcmd__chart__subcmd__hook__subcmd__after)
+            opts=""
+            if [[ ${cur} == -* || ${COMP_CWORD} -eq 4 ]] ; then
+                COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+                return 0
+            fi
+            case "${prev}" in
+                *)
+                    COMPREPLY=()
+                    ;;
+            esac
+            COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+            return 0
+            ;;
+        pgherd__subcmd__help__subcmd__chart__subcmd__hook__subcmd__before)
+            opts=""
+            if [[ ${cur} == -* || ${COMP_CWORD} -eq 4 ]] ; then
+                COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+                return 0
+            fi
+            case "${prev}" in
+                *)
+                    COMPREPLY=()
+                    ;;
+            esac
+            COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
+            return 0
+            ;;
+        pgherd__subcmd__help__subcmd__chart__subcmd__hook__subcmd__restart)
+            opts=""
+            if [[ ${cur} == -* || ${COMP_CWORD} -eq 4 ]] ; then
                 COMPREPLY=( $(compgen -W "${opts}" -- "${cur}") )
                 return 0
             fi

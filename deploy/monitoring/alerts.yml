@@ -792,7 +792,7 @@ groups:
     for: 5m
     labels: {code: PASSWORD_FILE_DIFFERS}
     annotations:
-      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The password file of a declared role has another password than the server."
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The password file of a declared role or of a user of the agents has another password than the server."
       runbook: pgherdctl runbook settings
       runbook_url: file:///usr/share/doc/pgherd/book/runbooks/settings.html
   - alert: PgherdCondition
