@@ -281,6 +281,7 @@ spec:
       - name: pgherd
         image: pgherd:0.1.0
         command: [pgherd, /etc/pgherd]
+        terminationMessagePolicy: FallbackToLogsOnError
         env:
         - name: PATRONI_NAME
           valueFrom:

@@ -81,7 +81,9 @@ impl<'a> Convergence<'a> {
         }
         self.prepare_pods(&set).await?;
         if let Err(error) = self.wait_for_members(&set).await {
-            let _ = self.members.ctl("explain", &[]).await;
+            if self.members.view().await.is_ok_and(|view| view.is_unlocked() && !view.members.is_empty()) {
+                let _ = self.members.ctl("explain", &[]).await;
+            }
             return Err(error);
         }
         // A new cluster has its dynamic configuration only now, which may be that of a backup.
@@ -159,7 +161,7 @@ impl<'a> Convergence<'a> {
             if self.direction == Direction::Forward {
                 self.objects.grow_claims(set).await?;
             }
-            let mut missing = Vec::from_iter(pods.iter().filter_map(|pod| pod.obstacle.clone()));
+            let mut missing = Vec::from_iter(pods.iter().filter_map(|pod| obstacle(pod, &view)));
             if pods.len() as u64 != replicas(set) {
                 missing.push(format!("a pod is missing; see `kubectl describe statefulset {}`", self.values.name));
             }
@@ -249,8 +251,8 @@ impl<'a> Convergence<'a> {
             return Ok(());
         };
         // The pod and its log are gone when the upgrade has been taken back.
-        let _ = self.members.ctl("explain", &[]).await;
-        Err(self.objects.pods().await?.into_iter().find_map(|pod| pod.obstacle).map_or(error, Failure::new))
+        let view = self.members.view().await?;
+        Err(self.objects.pods().await?.iter().find_map(|pod| obstacle(pod, &view)).map_or(error, Failure::new))
     }
 
     async fn reports(&self, view: &ClusterView) -> ServerReports {
@@ -336,6 +338,13 @@ impl<'a> Convergence<'a> {
         let cause = health.present().find(|condition| condition.kind.topic == "declared");
         Some(cause.map_or_else(|| format!("{name} is not as declared"), |condition| condition.text.clone()))
     }
+}
+
+/// Why a pod is not ready, with the cause that its member publishes.
+fn obstacle(pod: &MemberPod, view: &ClusterView) -> Option<String> {
+    let (text, member) = (pod.obstacle.as_ref()?, view.member(&pod.name));
+    let cause = member.and_then(|member| MemberReport::of(&member.data).failure);
+    Some(cause.map_or_else(|| text.clone(), |cause| format!("{text}: {cause}")))
 }
 
 /// The failure of a current pod that does not become ready by waiting.

@@ -7,7 +7,7 @@
 //! follows from the present state, so the next upgrade or rollback completes one that was interrupted.
 //!
 //! ```text
-//! values    what the chart asks for, and whether a server has it; pure
+//! values    what the chart asks for, and whether a server has it
 //! pods      what the status of a pod or a claim means; pure
 //! objects   the objects of the release in Kubernetes
 //! members   the agents, and pgherdctl

@@ -1,5 +1,7 @@
 //! The objects of a release in Kubernetes, and the copy of them that lets the hook take an upgrade back.
 
+use std::error::Error as _;
+
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -7,7 +9,7 @@ use super::pods::{MemberPod, bytes, is_observed, is_rolled_out, items};
 use super::values::{ChartValues, MemberSettings, SharedSettings};
 use super::waiting::{Seen, until};
 use crate::dcs::{DcsError, KubernetesNamespace, ObjectKind};
-use crate::io::failure::Failure;
+use crate::io::failure::{Failure, chain};
 
 /// The annotation of the StatefulSet that has [`SavedRelease`] while an upgrade is open.
 const SAVED: &str = "pgherd/before-upgrade";
@@ -177,7 +179,8 @@ impl<'a> ReleaseObjects<'a> {
             let Some(patch) = patch else { continue };
             self.api.try_patch(ObjectKind::Claim, &name, &patch).await.map_err(|why| {
                 let next = "keep storage.size, or set allowVolumeExpansion in its storage class";
-                Failure::new(format!("the claim {name} cannot grow: {next}")).because(why)
+                Failure::new(format!("the claim {name} cannot grow: {next}"))
+                    .because(chain(why.source().unwrap_or(&why)))
             })?;
         }
         Ok(())

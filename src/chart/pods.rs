@@ -36,7 +36,9 @@ impl MemberPod {
         let waiting = containers().filter(is_broken).chain(containers()).find_map(|it| it["state"].get("waiting"));
         let cause = waiting.or(condition("PodScheduled").filter(|it| it["status"] == "False"));
         let cause = cause.and_then(|it| it["message"].as_str().or(it["reason"].as_str()));
-        let obstacle = match cause {
+        let last_words =
+            containers().filter(is_broken).find_map(|it| it["lastState"]["terminated"]["message"].as_str());
+        let obstacle = match last_words.or(cause) {
             _ if metadata["deletionTimestamp"].is_string() => Some(format!("the pod {name} has not ended")),
             _ if condition("Ready").is_some_and(|it| it["status"] == "True") => None,
             Some(cause) => Some(format!("the pod {name} does not run: {cause}")),

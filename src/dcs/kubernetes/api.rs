@@ -379,6 +379,12 @@ impl RequestFailure {
     fn into_dcs_error(self, what: &str, request: &str) -> DcsError {
         let what = format!("{what} ({request})");
         match self {
+            // An admission controller, such as that for quotas, refuses with the same status, and names no user.
+            Self::Denied(source)
+                if source.to_string().contains("is forbidden: ") && !source.to_string().contains("User ") =>
+            {
+                DcsError::Denied { what, source: Some(source) }
+            }
             Self::Denied(source) => {
                 let hint = format!("{source}; deploy/kubernetes/rbac.yml contains the permissions that a member needs");
                 DcsError::Denied { what, source: Some(hint.into()) }

@@ -54,6 +54,7 @@ spec:
       - name: pgherd
         image: {{ $r.image }}
         command: [pgherd, /etc/pgherd]
+        terminationMessagePolicy: FallbackToLogsOnError
         env:
         - name: PATRONI_NAME
           valueFrom:

@@ -239,3 +239,32 @@ fn wrong_pods_leave_the_cluster_as_it_was() {
         fail_and_recover(WRONG_PODS);
     });
 }
+
+#[test]
+#[ignore = "release: needs nodes of Kubernetes"]
+fn the_next_upgrade_follows_an_interrupted_one() {
+    nodes::run(|| {
+        // The user of Spilo's image, who is not called postgres.
+        let (mut release, mut helm) = Release::install("{user: 101, group: 103, createSecret: true}");
+        release.step("an upgrade is interrupted, and rolled back", 0, |release| {
+            let wrong = "--set resources.requests.cpu=4000,config.postgresql.parameters.max_connections=150";
+            try_sh(&format!("{} {wrong} --timeout 20s", helm.command("upgrade"))).expect_err("Helm gives up");
+            nodes::until("a pod waits for a node", || try_sh("kubectl get pods | grep 'shop-[0-9].*Pending'"));
+            sh("helm rollback shop 1 --wait");
+            release.assert_each("sql 'SHOW max_connections'", "100");
+            assert!(!release.on_leader("inside pgherdctl show-config").contains("150"));
+            assert_eq!(sh("kubectl get statefulset shop -o jsonpath={.spec.updateStrategy.type}"), "RollingUpdate");
+        });
+        release.step("maintenance mode refuses an upgrade", 0, |release| {
+            release.on_leader("inside pgherdctl pause shop");
+            let refusal = try_sh(&helm.command("upgrade")).expect_err("the upgrade fails");
+            assert!(refusal.contains("maintenance mode"), "{refusal}");
+            release.on_leader("inside pgherdctl resume shop");
+        });
+        release.step("a new role gets a password, and the others keep theirs", 0, |_| {
+            helm.upgrade("config: {postgresql: {declared: {roles: {new: {password_file: /etc/pgherd-secrets/new}}}}}");
+            let password = sh("kubectl get secret passwords -o 'go-template={{.data.new | base64decode}}'");
+            sh(&format!("psql -X postgresql://new:{password}@shop.databases/app -c ''"));
+        });
+    });
+}
