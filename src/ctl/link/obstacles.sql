@@ -11,6 +11,11 @@ keys AS (
     UNION SELECT relation, attname, part FROM compared JOIN pg_type y ON y.oid = type, LATERAL (
         SELECT typbasetype UNION ALL SELECT typelem WHERE typlen = -1
         UNION ALL SELECT atttypid FROM pg_attribute WHERE attrelid = typrelid AND attnum > 0) parts (part) WHERE part <> 0
+), carried (setting, encoding, reset) AS (
+    -- The subscriber gets these settings, and they apply to the superuser that runs its copy.
+    SELECT setting, encoding, format('ALTER %sDATABASE %I RESET %s', 'ROLE ' || quote_ident(rolname) || ' IN ', datname, split_part(setting, '=', 1))
+    FROM pg_db_role_setting JOIN pg_database d ON d.oid = setdatabase LEFT JOIN pg_roles r ON r.oid = setrole, unnest(setconfig) setting
+    WHERE datname = current_database() AND (setrole = 0 OR rolname = ANY ($4))
 ), of_tables (relation, text, next) AS (
     SELECT oid, 'has no key, so publishing it would make its updates fail',
            format('add a primary key that is not deferrable; or ALTER TABLE %s REPLICA IDENTITY FULL', oid::regclass)
@@ -52,18 +57,12 @@ UNION ALL SELECT text, next, NULL, NULL FROM (
     UNION SELECT format('the slot %s belongs to %s', slot_name, coalesce('database ' || database, 'a standby')),
            'give the database another name in the cluster'
         FROM pg_replication_slots WHERE slot_name = $3 AND database IS DISTINCT FROM current_database()
-    UNION SELECT 'with array_nulls = off, the copy would turn NULL in arrays into text', format('ALTER DATABASE %I RESET array_nulls', datname)
-        FROM pg_db_role_setting JOIN pg_database d ON d.oid = setdatabase, unnest(setconfig) setting
-        WHERE datname = current_database() AND setrole = 0 AND setting ~* '^array_nulls=(of|f|n|0)'
-    UNION SELECT 'with xmloption = document, the copy would refuse fragments of XML', format('ALTER DATABASE %I RESET xmloption', datname)
-        FROM pg_db_role_setting JOIN pg_database d ON d.oid = setdatabase, unnest(setconfig) setting
-        WHERE datname = current_database() AND setrole = 0 AND lower(setting) = 'xmloption=document'
-        AND EXISTS (SELECT FROM pg_attribute WHERE atttypid IN ('xml'::regtype, 'xml[]'::regtype))
-    -- The subscriber gets this setting, and its copy would convert the text a second time.
-    UNION SELECT format('with %s, the copy would garble all characters beyond ASCII', setting), format('ALTER DATABASE %I RESET client_encoding', datname)
-        FROM pg_db_role_setting JOIN pg_database d ON d.oid = setdatabase, unnest(setconfig) setting
-        WHERE datname = current_database() AND setrole = 0 AND encoding <> 0
-        AND pg_char_to_encoding(substring(setting FROM '^client_encoding=(.*)')::name) NOT IN (0, encoding)
+    UNION SELECT 'with array_nulls = off, the copy would turn NULL in arrays into text', reset FROM carried WHERE setting ~* '^array_nulls=(of|f|n|0)'
+    UNION SELECT 'with xmloption = document, the copy would refuse fragments of XML', reset FROM carried WHERE lower(setting) = 'xmloption=document'
+        AND ARRAY['xml'::regtype, 'xml[]'::regtype]::oid[] && ARRAY(SELECT atttypid FROM pg_attribute UNION SELECT typbasetype FROM pg_type)
+    -- The copy would convert the text a second time.
+    UNION SELECT format('with %s, the copy would garble all characters beyond ASCII', setting), reset FROM carried
+        WHERE encoding <> 0 AND pg_char_to_encoding(substring(setting FROM '^client_encoding=(.*)')::name) NOT IN (0, encoding)
 ) rights (text, next)
 UNION ALL SELECT format('a link carries no large objects, and the database has %s', count(*)),
        'store them as bytea, or copy them yourself', NULL, 'large-objects' FROM pg_largeobject_metadata HAVING count(*) > 0

@@ -20,8 +20,9 @@ const OBSTACLES: [(&str, &str); 15] = [
     ),
     ("ALTER DATABASE shop SET array_nulls = off", "RESET array_nulls;"),
     (
-        "CREATE TABLE bad.fragments (i int PRIMARY KEY, x xml); ALTER DATABASE shop SET xmloption = document",
-        "RESET xmloption;",
+        "CREATE DOMAIN bad.x AS xml; CREATE TABLE bad.fragments (i int PRIMARY KEY, x bad.x[]); \
+         ALTER ROLE postgres IN DATABASE shop SET xmloption = document",
+        "ALTER ROLE postgres IN DATABASE shop RESET xmloption;",
     ),
     ("CREATE TABLE bad.a (i int)", "bad.a has no key"),
     ("CREATE TABLE bad.b (i int PRIMARY KEY DEFERRABLE)", "bad.b has no key"),
@@ -63,6 +64,7 @@ fn refuse_creation(it: &Move) {
     it.old.sql(
         "DROP SCHEMA bad CASCADE; DROP PUBLICATION every; DROP EXTENSION adminpack; ALTER DATABASE shop RESET ALL",
     );
+    it.old.sql("ALTER ROLE postgres IN DATABASE shop RESET xmloption");
     it.old.sql("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots");
     // PostgreSQL 17 has removed this column.
     it.old.sql("CREATE VIEW outdated AS SELECT checkpoints_timed FROM pg_stat_bgwriter");
