@@ -166,7 +166,7 @@ impl<'a> AuthorityRotation<'a> {
             let absent = hosts.iter().filter(|host| host.report.is_err() && !host.leads && *self.own.0 != *host.name);
             let group = |host: &RotatingHost| host.group.map(|it| format!(" --group {it}")).unwrap_or_default();
             let forget: String =
-                absent.map(|host| format!("pgherdctl forget {cluster} {}{}; ", host.name, group(host))).collect();
+                absent.map(|host| format!("pgherdctl forget {cluster} {}{} && ", host.name, group(host))).collect();
             let next = format!(
                 "correct that on these hosts and repeat it; only if they are lost for good: {forget}{}",
                 self.command()

@@ -23,7 +23,7 @@ pub(super) fn repairs(facts: &Facts<'_>, part: &Part, row: &Row, error: Option<&
     // Without a leader, this member's data may be the best that are left.
     let has_source = part.leader.as_ref().is_some_and(|leader| leader != name) && !row.has_no_data;
     let reinit =
-        has_source.then(|| target.ctl("reinit", &[name]).remark("replaces its data by a copy of the leader's"));
+        has_source.then(|| target.ctl("reinit", &[name]).remark("replaces its data by a copy from the leader"));
     if !row.serves() && facts.decision(name).into_iter().chain(error).any(|said| said.contains("reinitialize")) {
         steps.extend(reinit.clone());
     }

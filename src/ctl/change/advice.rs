@@ -8,9 +8,9 @@ pub(crate) fn next_step(answer: &HttpResponse) -> Option<&'static str> {
     answer.refusal.and_then(after_refusal).or(match answer.status {
         401 => Some("set ctl.authentication (or restapi.authentication) to the REST API's user name and password"),
         403 => Some("add this host to restapi.allowlist of the member, or run the command on a member"),
-        // A refusal with a reason of its own is no conflict of two writers.
+        // Like Patroni, the agent answers with this page whenever the DCS has not taken its write.
         409 if answer.text.is_empty() || answer.text.starts_with('<') => {
-            Some("another client changed it at the same time: try again")
+            Some("try again, in case another client has changed it; if the DCS refuses writes: pgherdctl dcs check")
         }
         500.. => Some("see the log of the member's agent"),
         _ => None,

@@ -161,6 +161,8 @@ pub(crate) async fn request(
     if status == 200 {
         return Ok(ControlFlow::Continue(()));
     }
+    let is_error_page = session.is_strict() && status == 409 && text.starts_with('<');
+    let text = if is_error_page { "the DCS has not taken the change" } else { text };
     let line = format!("Failed: {} cluster management status code={status}, ({text})", verb_forms(is_pause).0);
     session.problem(&line, next_step(&answer))?;
     Ok(ControlFlow::Break(Exit::of_status(status)))
