@@ -11,7 +11,7 @@
 //! pods      what the status of a pod or a claim means; pure
 //! objects   the objects of the release in Kubernetes
 //! members   the agents, and pgherdctl
-//! converge  the steps that bring the members to the objects
+//! converge  the steps that bring the members to the objects, and see the result
 //! waiting   time limits, and the log
 //! ```
 

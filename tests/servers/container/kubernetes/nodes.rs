@@ -19,7 +19,7 @@ const LIMIT: Duration = Duration::from_secs(240);
 /// Every command can use these functions. They are about the pod `$pod`.
 const FUNCTIONS: &str = r#"
     inside() { kubectl exec "$pod" -c pgherd -- "$@"; }
-    sql() { inside psql -XAtq -c "$1"; }
+    sql() { inside psql -U postgres -XAtq -c "$1"; }
     field() { kubectl get pod "$pod" -o "jsonpath={$1}"; }
 "#;
 
