@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use pgherd_cluster::addresses::neighbours;
 use pgherd_cluster::{FailoverKey, MemberName, PeerAnswer, Timeline, as_ms};
 
 use super::context::Context;
@@ -95,6 +96,14 @@ fn is_due(cx: &Context<'_>, request: &FailoverKey) -> bool {
     let loop_ms = i64::try_from(cx.settings().loop_wait.as_millis()).unwrap_or(i64::MAX);
     let has_come = |at: jiff::Timestamp| at.as_millisecond() <= cx.seen.wall_ms.saturating_add(loop_ms);
     request.scheduled_at.as_ref().is_none_or(|text| text.parse().is_ok_and(has_come))
+}
+
+/// The candidate of a switchover that is due, if it runs on the machine of this member. Only a voter may take over, so
+/// the leader of a quorum counts that candidate while the request lasts.
+pub(super) fn named_neighbour(cx: &Context<'_>) -> Option<MemberName> {
+    let view = cx.view().filter(|_| cx.is_quorum_active())?;
+    let request = view.failover_request().filter(|request| request.is_switchover() && is_due(cx, request))?;
+    request.candidate.clone().filter(|name| neighbours(&view.members, cx.me()).contains(name))
 }
 
 const DISCARDED: &str = "has data from after the point in time to which the cluster was restored";

@@ -168,6 +168,9 @@ pub struct StartMemory {
 pub struct SwitchoverMemory {
     /// A switchover was requested, and this primary waits until a candidate has caught up.
     pub catch_up: Option<CatchUp>,
+    /// The request whose candidate is to become a voter first, and since when it waits, monotonic.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub vote_wait: Option<(Version, u64)>,
     /// Why the last switchover was refused; for the operator who requested it.
     pub refusal: Option<String>,
     /// This member was stopped for a switchover: it may start again as a standby, even in maintenance mode.

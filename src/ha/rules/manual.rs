@@ -2,7 +2,7 @@
 
 use crate::context::{Context, Flow, PASS, RuleResult};
 use crate::decision::Step;
-use crate::election::{action_name, failover_possible};
+use crate::election::{action_name, failover_possible, named_neighbour};
 use crate::memory::DemoteMode;
 use crate::reason::Reason;
 use crate::requests::{Due, due};
@@ -12,6 +12,9 @@ use super::switchover::{CandidateLag, candidate_lag};
 
 /// How soon a request is checked again that waits for a promotion or for the history of a new timeline.
 const RECHECK_MS: u64 = 50;
+
+/// How long a switchover waits until its candidate is a voter.
+const VOTE_WAIT_MS: u64 = 5_000;
 
 /// Decides when a demotion begins. A request that cannot be fulfilled is deleted.
 pub(crate) fn on_the_leader(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
@@ -28,7 +31,7 @@ pub(crate) fn on_the_leader(cx: &mut Context<'_>, view: &ClusterView) -> RuleRes
     if !is_due(cx, &request) {
         return PASS;
     }
-    if is_new_timeline(cx) || (request.is_switchover() && has_to_be_promoted(cx)) {
+    if is_new_timeline(cx) || (request.is_switchover() && has_to_be_promoted(cx)) || awaits_vote(cx, view, &request) {
         cx.wake_within(RECHECK_MS);
         return PASS;
     }
@@ -69,6 +72,16 @@ pub(crate) fn on_the_leader(cx: &mut Context<'_>, view: &ClusterView) -> RuleRes
 fn demote(cx: &mut Context<'_>, action: &str) -> RuleResult {
     cx.demote(DemoteMode::Graceful, &format!("{action}: demote"));
     Flow::end(Reason::DemotingMyself { action: action.to_owned() })
+}
+
+/// Whether the candidate is about to join the quorum, from which its machine has kept it.
+fn awaits_vote(cx: &mut Context<'_>, view: &ClusterView, request: &FailoverKey) -> bool {
+    if named_neighbour(cx).is_none_or(|name| view.sync.is_voter(&name)) {
+        return false;
+    }
+    let (now, wait) = (cx.now(), &mut cx.memory.switchover.vote_wait);
+    wait.take_if(|(version, _)| *version != request.version);
+    now.saturating_sub(wait.get_or_insert((request.version, now)).1) < VOTE_WAIT_MS
 }
 
 /// Whether this primary was just promoted and `/history` does not contain its timeline yet: without it the next leader

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use crate::backoff;
 use crate::context::Context;
+use crate::election::named_neighbour;
 use crate::memory::Condition;
 use pgherd_cluster::addresses::neighbours;
 use pgherd_cluster::{Lsn, Member, MemberName, MemberReport, Monitor, Names, StandbyNames, WalSender};
@@ -91,7 +92,7 @@ fn position(monitor: &Monitor, sender: &WalSender) -> Option<Lsn> {
 fn streaming(cx: &Context<'_>) -> Vec<Candidate> {
     let (Some(view), Some(monitor)) = (cx.view(), cx.monitor()) else { return Vec::new() };
     let await_replay = monitor.synchronous_commit == "remote_apply";
-    let neighbours = neighbours(&view.members, cx.me());
+    let (neighbours, successor) = (neighbours(&view.members, cx.me()), named_neighbour(cx));
     let mut found: Vec<Candidate> = Vec::new();
     for sender in &monitor.senders {
         let member = view.members.iter().find(|member| member.name.matches(&sender.application_name));
@@ -110,7 +111,7 @@ fn streaming(cx: &Context<'_>) -> Vec<Candidate> {
             priority: tags.sync_priority(),
             nofailover: tags.nofailover(),
             is_delayed,
-            is_neighbour: neighbours.contains(&member.name),
+            is_neighbour: neighbours.contains(&member.name) && successor.as_ref() != Some(&member.name),
         });
     }
     found.sort_by(|a, b| {

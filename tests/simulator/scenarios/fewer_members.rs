@@ -140,3 +140,19 @@ async fn each_commit_leaves_the_machine_of_the_leader() {
         sim.check_no_lost_rows().unwrap();
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_quorum_switches_over_to_a_standby_on_the_machine_of_the_leader() {
+    for mode in &MODES[4..] {
+        let mut setup = ClusterSetup::plain(4, 1);
+        setup.members.iter_mut().zip([1, 1, 2, 2]).for_each(|(member, it)| member.machine = Some(it.to_string()));
+        let mut sim = settled(setup, *mode).await.unwrap();
+        let leader = sim.leader().unwrap();
+        let neighbour = leader ^ 1;
+        sim.request_failover(&json!({"leader": sim.name(leader), "member": sim.name(neighbour)}));
+        sim.run_until("the switchover", MINUTE, |sim| sim.writable() == Some(neighbour)).await.unwrap();
+        sim.run_for(Duration::from_secs(8)).await.unwrap();
+        assert!(!sim.voters().contains(&leader), "{mode:?}: {}", sim.dump());
+        sim.check_no_lost_rows().unwrap();
+    }
+}
