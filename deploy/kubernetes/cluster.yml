@@ -291,7 +291,7 @@ spec:
           valueFrom:
             fieldRef:
               fieldPath: metadata.namespace
-        # If Kubernetes refuses a new selector, the members thus keep their labels, whatever the ConfigMap says.
+        # These labels are added to those in the ConfigMap. Here they can only change together with the selector.
         - name: PATRONI_KUBERNETES_LABELS
           value: '{"application":"pgherd"}'
         - name: PGHERD_MACHINE

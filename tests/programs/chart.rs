@@ -34,6 +34,7 @@ fn plain_manifests_need_no_hook_and_keep_their_selectors() {
     for service in ["Service pgherd", "Service pgherd-replicas", "Service pgherd-members"] {
         assert_eq!(labelled[service]["spec"], plain[service]["spec"]);
     }
+    assert_eq!(labelled["ConfigMap pgherd-settings"], plain["ConfigMap pgherd-settings"]);
 }
 
 #[test]

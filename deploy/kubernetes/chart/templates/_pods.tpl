@@ -66,7 +66,7 @@ initContainers:
     fieldRef:
       fieldPath: metadata.namespace
 {{- if not $values.etcd3.hosts }}
-# If Kubernetes refuses a new selector, the members thus keep their labels, whatever the ConfigMap says.
+# These labels are added to those in the ConfigMap. Here they can only change together with the selector.
 - name: PATRONI_KUBERNETES_LABELS
   value: {{ omit (last .).selector $values.labels.cluster | toJson | squote }}
 {{- else if $values.etcd3.credentialsSecret }}

@@ -51,7 +51,8 @@ data:
       {{- end }}
     {{- else }}
     kubernetes:
-      labels: {{ omit $r.selector .Values.labels.cluster | toJson }}
+      {{- /* In plain manifests, a new label would arrive here although Kubernetes refuses it for the pods. */}}
+      labels: {{ ternary (omit $r.selector .Values.labels.cluster) (pick $r.selector "application") $r.isLive | toJson }}
       {{- if ne .Values.labels.cluster "cluster-name" }}
       scope_label: {{ .Values.labels.cluster }}
       {{- end }}
