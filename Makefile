@@ -99,7 +99,7 @@ lint: setup-test
 	target/venv/bin/ruff check --quiet --no-cache --line-length 120 tests/fixtures/applications tests/released \
 	  tests/fixtures/nodes
 	/usr/bin/mypy --strict --ignore-missing-imports --cache-dir target/mypy tests/fixtures/applications/pool.py \
-	  tests/released/library.py
+	  tests/released/library.py tests/fixtures/nodes/application.py
 	target/venv/bin/cfn-lint deploy/aws/fleet.yml
 	target/venv/bin/cargo-deny --locked --workspace --log-level error --config .ci/deny.toml check bans licenses sources
 

@@ -19,7 +19,7 @@ use pgherd_postgres::client::connection::CONNECT_LIMIT;
 
 use super::{DeclaredObjects, PERIOD, TICK};
 
-/// The pause between the first rounds after a change. A standby may be locked out meanwhile.
+/// The pause between the first rounds after a change. It is short, because a standby may be locked out.
 const SHORT_PAUSE: Duration = Duration::from_secs(2);
 
 /// The number of these rounds. They cover the two minutes in which the kubelets deliver a Secret.

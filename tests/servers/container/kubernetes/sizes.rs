@@ -34,10 +34,8 @@ fn every_change_of_the_size_leaves_a_leader() {
                     "sql 'SELECT count(*) FROM pg_replication_slots WHERE slot_name >= $$shop_{}$$'",
                     release.size
                 );
-                nodes::until("the removed members hold no WAL back", || {
-                    let counts = release.on_each(&slots);
-                    if counts.iter().all(|count| count == "0") { Ok(()) } else { Err(format!("slots: {counts:?}")) }
-                });
+                // A member that was away when the others were forgotten keeps their slots for `member_slots_ttl`.
+                assert_eq!(nodes::sh(&format!("pod=shop-0; {slots}")), "0", "removed members hold WAL back");
             }
         }
     });
