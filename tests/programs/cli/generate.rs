@@ -149,7 +149,7 @@ async fn prometheus_accepts_its_files() {
 async fn the_manifests_for_kubernetes_have_the_image() {
     let text = Fixture::new().run("node.yml", "kubernetes --image example.com/pgherd:7").await.unwrap();
     let images: Vec<&str> = text.lines().filter_map(|line| line.trim().strip_prefix("image: ")).collect();
-    assert_eq!(images, ["example.com/pgherd:7"]);
+    assert_eq!(images, ["example.com/pgherd:7"; 2], "for the certificate, and for the member");
 }
 
 #[tokio::test]

@@ -53,7 +53,7 @@ fn the_passwords_follow_a_changed_secret() {
             wait_for_passwords(2);
             release.application.use_password("app-2");
         });
-        release.step("the Secret changes, and nobody acts", 0, |release| {
+        release.step("the Secret changes, without any other step", 0, |release| {
             put_secret("passwords", 3);
             wait_for_passwords(3);
             release.application.use_password("app-3");
