@@ -79,7 +79,9 @@ impl ChartValues {
         let changed = new.clone().into_iter().filter(|(path, value)| old.get(path) != Some(value));
         let agreed = postgres_parameters(&self.config, PARAMETERS).into_iter().filter(|(name, _)| is_controlled(name));
         let agreed = agreed.map(|(name, value)| (format!("postgresql.parameters.{name}"), value));
-        removed.chain(changed).chain(agreed).collect()
+        // A promotion could make a second writer, and taking it back would lose the rows that were written since.
+        let keeps_role = |(path, _): &(String, Value)| path.split('.').next() != Some("standby_cluster");
+        removed.chain(changed).chain(agreed).filter(keeps_role).collect()
     }
 }
 
@@ -191,13 +193,22 @@ mod tests {
     fn an_upgrade_leaves_the_shared_settings_that_it_does_not_change() {
         let dcs = |dcs| settings(&json!({"bootstrap": {"dcs": dcs}}));
         let old =
-            dcs(json!({"ttl": 15, "standby_cluster": {"host": "a"}, "postgresql": {"parameters": {"jit": "on"}}}));
-        let new = dcs(json!({"ttl": 20, "standby_cluster": {"host": "a"}}));
+            dcs(json!({"ttl": 15, "slots": {"a": {"type": "physical"}}, "postgresql": {"parameters": {"jit": "on"}}}));
+        let new = dcs(json!({"ttl": 20, "slots": {"a": {"type": "physical"}}}));
         let config = with_parameters(&json!({"work_mem": "8MB", "max_connections": 200}));
         assert_eq!(
             json!(ChartValues { config, ..ChartValues::default() }.shared_settings(&old, &new)),
             json!({"ttl": 20, "postgresql.parameters.jit": null, "postgresql.parameters.max_connections": 200})
         );
+    }
+
+    #[test]
+    fn an_upgrade_neither_promotes_nor_demotes_a_cluster() {
+        let [standby, primary] = [json!({"standby_cluster": {"host": "a"}}), json!({})]
+            .map(|dcs| settings(&json!({"bootstrap": {"dcs": dcs}})));
+        for (old, new) in [(&standby, &primary), (&primary, &standby)] {
+            assert_eq!(ChartValues::default().shared_settings(old, new), SharedSettings::new());
+        }
     }
 
     #[test]
