@@ -24,6 +24,7 @@ mod duty;
 mod obstacle;
 mod operator;
 mod process;
+mod replacements;
 pub mod run;
 pub mod settings;
 mod step;

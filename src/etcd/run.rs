@@ -14,6 +14,7 @@ use super::client::{ClientFiles, Connections, EtcdMember, View, voter_urls};
 use super::duty::{Duty, OwnState, despite, duty, is_listed};
 use super::obstacle::{self, Obstacle};
 use super::process::{EtcdProcess, StartAs, has_data, move_data_aside};
+use super::replacements::Replacements;
 use super::settings::{EtcdSettings, SettingsError};
 use super::version::EtcdVersion;
 use pgherd_cluster::printable;
@@ -123,6 +124,7 @@ struct Service {
     contacts: BTreeMap<u64, (bool, Instant)>,
     /// When the number of voters was last odd, or could become so.
     last_hope: Instant,
+    replacements: Replacements,
     /// When etcd's space was last freed.
     freed: Option<Instant>,
     /// When the keys of this host's server were last compared with the others'.
@@ -160,6 +162,7 @@ impl Service {
             rests_until: None,
             contacts: BTreeMap::new(),
             last_hope: Instant::now(),
+            replacements: Replacements::default(),
             freed: None,
             compared: None,
             stalled_since: None,

@@ -34,6 +34,8 @@ pub(super) struct Servers {
     pub(super) waiting: Vec<String>,
     /// For how long [`Self::stays_even`] has been true.
     pub(super) even_for: Duration,
+    /// See [`Replacements::are_suspended`](crate::replacements::Replacements::are_suspended).
+    pub(super) keeps_silent_voters: bool,
 }
 
 /// One etcd server.
@@ -117,8 +119,12 @@ impl Servers {
         if self.voters() > self.wanted() || self.even_for >= EVEN_LIMIT {
             return self.remove_one(|server| !server.is_leader);
         }
-        let is_replaceable = !self.waiting.is_empty();
-        self.remove_one(|server| is_replaceable && server.is_silent_for(VOTER_LIMIT))
+        self.remove_one(|server| !self.keeps_silent_voters && self.is_replaceable(server))
+    }
+
+    /// Whether this server has been silent for so long that a host which waits should get its seat.
+    pub(super) fn is_replaceable(&self, server: &Server) -> bool {
+        !self.waiting.is_empty() && server.is_silent_for(VOTER_LIMIT)
     }
 
     /// Adds a server if enough hosts wait for the next odd number.
@@ -155,6 +161,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::replacements::{MEMORY, Replacements, Seat};
 
     /// A host of the model. Its server answers two seconds after it was added.
     #[derive(Clone, Debug, Default)]
@@ -180,13 +187,16 @@ mod tests {
         now: u64,
         leader: usize,
         last_hope: u64,
+        replacements: Replacements,
+        /// No new server begins to answer.
+        is_overloaded: bool,
     }
 
     impl Model {
         fn new() -> Self {
             let mut hosts = vec![Host::default(); 8];
             hosts[0] = Host { is_in_cluster: true, server: Some((0, true)), ..Host::default() };
-            Self { hosts, now: 0, leader: 0, last_hope: 0 }
+            Self { hosts, now: 0, leader: 0, last_hope: 0, replacements: Replacements::default(), is_overloaded: false }
         }
 
         fn voters(&self) -> Vec<usize> {
@@ -227,7 +237,7 @@ mod tests {
                     continue;
                 };
                 let time = Duration::from_secs(self.now - host.since.max(added));
-                let starts = !is_voter && time < Duration::from_secs(2);
+                let starts = !is_voter && (self.is_overloaded || time < Duration::from_secs(2));
                 let contact = if host.is_down || starts { Contact::Silent(time) } else { Contact::Answers(time) };
                 servers.list.push(Server {
                     id: i as u64,
@@ -241,6 +251,10 @@ mod tests {
                 self.last_hope = self.now;
             }
             servers.even_for = Duration::from_secs(self.now - self.last_hope);
+            let seat = |it: &Server| Some(Seat { id: it.id, host: it.host.clone()?, is_learner: it.is_learner });
+            let seats = servers.list.iter().filter_map(seat).collect();
+            self.replacements.observe(Duration::from_secs(self.now), seats, &servers.waiting);
+            servers.keeps_silent_voters = self.replacements.are_suspended(servers.wanted());
             servers
         }
 
@@ -344,6 +358,30 @@ mod tests {
         (0..14).for_each(|_| assert_eq!(model.tick(), None));
         (0..10).for_each(|_| drop(model.tick()));
         assert_eq!(model.voters(), [0, 2, 3]);
+    }
+
+    #[test]
+    fn replacements_stop_while_they_keep_failing() {
+        for (hosts, is_overloaded, least, most_removals) in [(7, true, 3, 2), (7, false, 5, 3), (4, false, 3, 3)] {
+            let mut model = Model::new();
+            (1..hosts).for_each(|host| model.apply(Event::Join(host)));
+            (0..60).for_each(|_| drop(model.tick()));
+            let loses_seat = |model: &mut Model| {
+                let voter = *model.voters().last().unwrap();
+                model.apply(Event::Crash(voter));
+                (0..30).for_each(|_| drop(model.tick()));
+                let is_removed = !model.voters().contains(&voter);
+                model.apply(Event::Return(voter));
+                (0..30).for_each(|_| drop(model.tick()));
+                is_removed
+            };
+            model.is_overloaded = is_overloaded;
+            let removals = (0..30).filter(|round| (is_overloaded || *round < 9) && loses_seat(&mut model)).count();
+            assert_eq!((model.voters().len(), removals), (least, most_removals), "{hosts} {is_overloaded}");
+            model.is_overloaded = false;
+            (0..MEMORY.as_secs()).for_each(|_| drop(model.tick()));
+            assert!(loses_seat(&mut model) && model.voters().len() == wanted_voters(hosts), "after the calm");
+        }
     }
 
     #[test]

@@ -6,8 +6,10 @@ use futures::future::join_all;
 use tokio::time::Instant;
 
 use super::Service;
-use crate::client::{HostKey, View};
+use crate::client::{EtcdMember, HostKey, View};
+use crate::replacements::{MEMORY, Seat};
 use crate::step::{self, Contact, Server, Step};
+use pgherd_cluster::etcd_state::wanted_voters;
 use pgherd_cluster::printable;
 
 /// The pause between two attempts to free etcd's space.
@@ -16,6 +18,10 @@ const SPACE_PAUSE: Duration = Duration::from_secs(600);
 impl Service {
     /// Changes the list of servers if etcd's leader runs on this host.
     pub(super) async fn lead(&mut self, view: &View) {
+        let seat =
+            |it: &EtcdMember| Some(Seat { id: it.id, host: view.host_of(it)?.name.clone(), is_learner: it.is_learner });
+        let seats = view.members.iter().filter_map(seat).collect();
+        self.replacements.observe(self.started.elapsed(), seats, &waiting_hosts(view));
         let own = self.settings.client_url();
         let status = match self.process {
             Some(_) => self.servers.status(&own).await.ok(),
@@ -37,6 +43,14 @@ impl Service {
         }
         let leader = view.member_at(&self.settings.peer_url()).map(|member| member.id);
         let seen = self.observe(view, &answers, leader);
+        let kept = seen.list.iter().find(|it| seen.keeps_silent_voters && !it.is_learner && seen.is_replaceable(it));
+        if let Some(host) = kept.and_then(|server| server.host.as_ref()) {
+            self.report(format!(
+                "the silent etcd server of {host} keeps its vote, because the replacements of the last {} min have not \
+                 helped. Look for overloaded hosts; if this host is lost, remove it with `pgherdctl forget`",
+                MEMORY.as_secs() / 60
+            ));
+        }
         let Some(step) = step::step(&seen) else { return };
         let done = match &step {
             Step::Add(name) => match view.hosts.get(name) {
@@ -95,13 +109,23 @@ impl Service {
                 contact: if *answers { Contact::Answers(time) } else { Contact::Silent(time) },
             });
         }
-        let has_no_server = |host: &&HostKey| view.member_at(&host.peer_url).is_none();
-        let waiting = view.waiting.iter().filter_map(|name| view.hosts.get(name)).filter(has_no_server);
-        let waiting = waiting.map(|host| host.name.clone()).collect();
-        let seen = step::Servers { list, hosts: view.hosts.len(), waiting, even_for: Duration::ZERO };
+        let seen = step::Servers {
+            list,
+            hosts: view.hosts.len(),
+            waiting: waiting_hosts(view),
+            even_for: Duration::ZERO,
+            keeps_silent_voters: self.replacements.are_suspended(wanted_voters(view.hosts.len())),
+        };
         if !seen.stays_even() {
             self.last_hope = now;
         }
         step::Servers { even_for: now - self.last_hope, ..seen }
     }
+}
+
+/// The hosts that run without a server.
+fn waiting_hosts(view: &View) -> Vec<String> {
+    let has_no_server = |host: &&HostKey| view.member_at(&host.peer_url).is_none();
+    let waiting = view.waiting.iter().filter_map(|name| view.hosts.get(name)).filter(has_no_server);
+    waiting.map(|host| host.name.clone()).collect()
 }
