@@ -194,7 +194,12 @@ impl FleetConfig {
         let usual = findings(&document);
         self.adapt(&mut document);
         let own = findings(&document).into_iter().filter(|it| it.severity > Severity::Info && !usual.contains(it));
-        Some(Vec::from_iter(own.map(|finding| finding.message)).join("; ")).filter(|text| !text.is_empty())
+        let mut texts = Vec::from_iter(own.map(|finding| finding.message));
+        if let Repository::S3(bucket) = &self.repository {
+            let text = |option| format!("backup.repository: the fleet's record cannot follow {option}; remove that");
+            texts.extend(bucket.unsupported.iter().map(text));
+        }
+        Some(texts.join("; ")).filter(|text| !text.is_empty())
     }
 
     fn read(document: &Map<String, Value>, directory: &Path) -> Result<Self, ConfigError> {
@@ -355,6 +360,18 @@ mod tests {
         ] {
             let error = build(&text).unwrap_err();
             assert!(error.contains(said), "{text}: {error}");
+        }
+    }
+
+    #[test]
+    fn a_setting_of_the_store_counts_for_the_record_or_is_refused() {
+        let with = |more: &str| with_repository(&format!("{S3}, key_type: auto{more}")).unwrap();
+        let Repository::S3(bucket) = with(", kms_key_id: k, requester_pays: true").repository else { panic!() };
+        assert_eq!((bucket.kms_key_id.as_deref(), bucket.requester_pays), (Some("k"), true));
+        for (more, option) in
+            [(", sse_customer_key: k", "sse-customer-key"), ("}, options: {repo1-storage-host: h", "storage-host")]
+        {
+            assert!(with(more).mistakes().is_some_and(|text| text.contains(option)), "{more}");
         }
     }
 

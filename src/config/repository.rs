@@ -40,7 +40,16 @@ pub struct Bucket {
     pub ca_path: Option<String>,
     /// The store's certificate is checked.
     pub verifies_tls: bool,
+    /// The store encrypts new files with this key of KMS.
+    pub kms_key_id: Option<String>,
+    /// The bucket's owner lets the sender of each request pay.
+    pub requester_pays: bool,
+    /// The options of pgBackRest in these settings that change how a store is reached, and that pgherd cannot follow.
+    pub unsupported: Vec<&'static str>,
 }
+
+/// See [`Bucket::unsupported`].
+const UNSUPPORTED: [&str; 2] = ["repo1-storage-host", "repo1-s3-sse-customer-key"];
 
 impl Repository {
     /// The first repository of this engine.
@@ -90,6 +99,9 @@ impl Repository {
             keys,
             ca_file,
             ca_path: option("storage-ca-path").map(str::to_owned),
+            kms_key_id: option("s3-kms-key-id").map(str::to_owned),
+            requester_pays: matches!(option("s3-requester-pays"), Some("y" | "true" | "True")),
+            unsupported: UNSUPPORTED.into_iter().filter(|name| engine.options.contains_key(*name)).collect(),
         })))
     }
 

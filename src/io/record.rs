@@ -57,7 +57,12 @@ struct Mark {
 /// The record in its repository. Errors are sentences that name the place and the next step.
 #[derive(Clone)]
 pub struct RecordStore {
+    /// The place of the record. It differs from `backups` once [`Self::id`] has found the record at `escaped`.
     files: RepositoryFiles,
+    /// The place of pgBackRest's files.
+    backups: RepositoryFiles,
+    /// See [`RepositoryFiles::open_escaped`].
+    escaped: Option<RepositoryFiles>,
     key: FleetKey,
     /// As [`Self::id`] has found it. It is only used to read.
     earlier_key: Option<FleetKey>,
@@ -70,8 +75,11 @@ pub struct RecordStore {
 impl RecordStore {
     /// Sends no request yet.
     pub fn open(config: &FleetConfig, key: FleetKey) -> Result<Self, String> {
+        let backups = RepositoryFiles::open(&config.repository)?;
         Ok(Self {
-            files: RepositoryFiles::open(&config.repository)?,
+            files: backups.clone(),
+            backups,
+            escaped: RepositoryFiles::open_escaped(&config.repository)?,
             key,
             earlier_key: None,
             repository: config.repository.to_string(),
@@ -160,9 +168,19 @@ impl RecordStore {
         self.get(&name).await?.map(Some).ok_or_else(|| self.failed(format!("{name} is listed, but missing")))
     }
 
+    /// The place of a record that an earlier version has created elsewhere. Its machines go on using that place.
+    async fn escaped_record(&self) -> Result<Option<RepositoryFiles>, String> {
+        let (Some(escaped), path) = (&self.escaped, self.path("fleet")) else { return Ok(None) };
+        if self.backups.read(&path).await.map_err(|why| self.failed(why))?.is_some() {
+            return Ok(None);
+        }
+        Ok(escaped.read(&path).await.map_err(|why| self.failed(why))?.map(|_| escaped.clone()))
+    }
+
     /// The ID of the record. Nothing may be written before this has succeeded.
     pub async fn id(&mut self) -> Result<String, String> {
         self.earlier_key = None;
+        self.files = self.escaped_record().await?.unwrap_or_else(|| self.backups.clone());
         let mark = self.get::<Mark>("fleet").await?;
         self.earlier_key = mark.as_ref().and_then(|mark| FleetKey::parse(mark.earlier_key.as_ref()?));
         mark.map(|mark| mark.id).ok_or_else(|| {
@@ -249,13 +267,13 @@ impl RecordStore {
     pub async fn exists(&self) -> Result<bool, String> {
         let has_files = async |directory: String| Ok::<_, String>(!self.files.list(&directory).await?.files.is_empty());
         let found = try_join_all([self.root.clone(), self.path("generation"), self.path("state")].map(has_files)).await;
-        Ok(found.map_err(|why| self.failed(why))?.contains(&true))
+        Ok(found.map_err(|why| self.failed(why))?.contains(&true) || self.escaped_record().await?.is_some())
     }
 
     /// Whether parts of a record are there without the file that has its ID.
     pub async fn lacks_id(&self) -> Result<bool, String> {
         let file = self.files.read(&self.path("fleet")).await.map_err(|why| self.failed(why))?;
-        Ok(file.is_none() && self.exists().await?)
+        Ok(file.is_none() && self.escaped_record().await?.is_none() && self.exists().await?)
     }
 
     /// Checks that the store lets only one of several writers create a file. Some accept the condition, and ignore it.
@@ -293,14 +311,14 @@ impl RecordStore {
     /// Whether pgBackRest has been used for a cluster of this name.
     pub async fn has_stanza(&self) -> Result<bool, String> {
         let directories = self.stanza_directories();
-        let found = try_join_all(directories.iter().map(|directory| self.files.list(directory))).await;
+        let found = try_join_all(directories.iter().map(|directory| self.backups.list(directory))).await;
         Ok(found.map_err(|why| self.failed(why))?.iter().any(|it| !it.files.is_empty() || !it.directories.is_empty()))
     }
 
     /// Whether a backup is complete. pgBackRest writes its manifest last; the name is not encrypted.
     pub async fn has_backup(&self) -> Result<bool, String> {
         let [backups, _] = self.stanza_directories();
-        let list = async |directory: &str| self.files.list(directory).await.map_err(|why| self.failed(why));
+        let list = async |directory: &str| self.backups.list(directory).await.map_err(|why| self.failed(why));
         for label in list(&backups).await?.directories.iter().filter(|label| label.ends_with('F')) {
             if list(&format!("{backups}/{label}")).await?.files.iter().any(|name| name == "backup.manifest") {
                 return Ok(true);
@@ -313,7 +331,7 @@ impl RecordStore {
     /// each timeline and 4 GB of WAL.
     pub async fn archived(&self, last_timeline: Option<Timeline>) -> Result<Option<(Timeline, Lsn)>, String> {
         let [_, archive] = self.stanza_directories();
-        let list = async |directory: &str| self.files.list(directory).await.map_err(|why| self.failed(why));
+        let list = async |directory: &str| self.backups.list(directory).await.map_err(|why| self.failed(why));
         let number = |name: &String| name.split_once('-')?.1.parse::<u32>().ok();
         let Some(present) = list(&archive).await?.directories.into_iter().max_by_key(number) else { return Ok(None) };
         let beginning = |name: String| {
@@ -327,7 +345,7 @@ impl RecordStore {
     /// Renames the stanza of a founder that was lost before its first backup, to `STANZA.before-NUMBER`.
     pub async fn set_stanza_aside(&self, number: u64) -> Result<(), String> {
         for directory in self.stanza_directories() {
-            self.files
+            self.backups
                 .rename(&directory, &format!("{directory}.before-{number}"))
                 .await
                 .map_err(|why| self.failed(why))?;

@@ -61,8 +61,19 @@ impl RepositoryFiles {
     pub fn open(repository: &Repository) -> Result<Self, String> {
         match repository {
             Repository::Directory(path) => Ok(Self::Directory(path.into())),
-            Repository::S3(bucket) => connect(bucket).map(Self::Bucket),
+            Repository::S3(bucket) => {
+                let prefix = Path::parse(&bucket.path).map_err(|error| format!("{error}; correct `path`"))?;
+                connect(bucket, prefix).map(Self::Bucket)
+            }
         }
+    }
+
+    /// Where earlier versions have put their files, if that is another place. Unlike pgBackRest, they have escaped
+    /// characters such as `é`, `~` and `%` in the path of a bucket.
+    pub(crate) fn open_escaped(repository: &Repository) -> Result<Option<Self>, String> {
+        let Repository::S3(bucket) = repository else { return Ok(None) };
+        let escaped = Some(Path::from(bucket.path.as_str())).filter(|path| path.as_ref().contains('%'));
+        escaped.map(|prefix| connect(bucket, prefix).map(Self::Bucket)).transpose()
     }
 
     /// `None`: there is no such file. One that is larger than [`MAX_BYTES`] looks empty.
@@ -204,7 +215,7 @@ impl HttpConnector for StoreConnector {
     }
 }
 
-fn connect(bucket: &Bucket) -> Result<Store, String> {
+fn connect(bucket: &Bucket, prefix: Path) -> Result<Store, String> {
     tls::install_provider();
     let mut builder = AmazonS3Builder::new()
         .with_bucket_name(&bucket.name)
@@ -212,13 +223,15 @@ fn connect(bucket: &Bucket) -> Result<Store, String> {
         .with_endpoint(&bucket.url)
         .with_virtual_hosted_style_request(!bucket.is_in_path)
         .with_disable_bulk_delete(true)
+        .with_request_payer(bucket.requester_pays)
         .with_http_connector(StoreConnector(tls_of(bucket).map_err(|error| error.to_string())?))
         .with_retry(RetryConfig { max_retries: 2, retry_timeout: LIMIT, ..RetryConfig::default() });
+    builder = bucket.kms_key_id.iter().fold(builder, AmazonS3Builder::with_sse_kms_encryption);
     // Only without keys does the client ask the machine's metadata service.
     if let Some((id, secret, token)) = &bucket.keys {
         builder = builder.with_access_key_id(id.reveal()).with_secret_access_key(secret.reveal());
         builder = token.iter().fold(builder, |builder, token| builder.with_token(token.reveal()));
     }
     let store = builder.build().map_err(|error| chain(&error))?;
-    Ok(Arc::new(PrefixStore::new(store, Path::from(bucket.path.as_str()))))
+    Ok(Arc::new(PrefixStore::new(store, prefix)))
 }

@@ -48,4 +48,29 @@ async fn an_object_store_lets_one_claim_win() {
         server.request("/buckets/backups/demo/backup/demo.before-2/1F/backup.manifest", &[]),
         std::fs::read(file).unwrap()
     );
+    the_record_is_beside_the_backups(&cluster, &server).await;
+}
+
+async fn the_record_is_beside_the_backups(cluster: &Cluster, server: &ObjectStore) {
+    let file = cluster.path("fleet.yml");
+    let creates = |path: &str| {
+        let mut repository = server.for_pgbackrest(cluster);
+        repository["path"] = path.into();
+        let backup = json!({"engine": "pgbackrest", "repository": repository});
+        cluster.write("fleet.yml", &json!({"scope": "demo", "fleet": {"size": 3}, "backup": backup}).to_string());
+        cluster.ctl(&["fleet", "create", file.to_str().unwrap()]).status.success()
+    };
+    let sees_backup = async |in_url: &str| {
+        let manifest = format!("/buckets/backups/{in_url}/backup/demo/1F/backup.manifest");
+        server.request(&manifest, &["-T", file.to_str().unwrap()]);
+        let mut store = RecordStore::of(&read_config(&file).unwrap()).unwrap();
+        store.id().await.unwrap();
+        store.has_backup().await.unwrap()
+    };
+    for (path, in_url) in [("/données", "donn%C3%A9es"), ("/~a/b[1]", "~a/b%5B1%5D"), ("/a b#c", "a%20b%23c")] {
+        assert!(creates(path) && sees_backup(in_url).await, "{path}");
+        server.request(&format!("/buckets/backups/{in_url}/pgherd/demo/fleet"), &[]);
+    }
+    // Earlier versions have created the record of the second path at the first.
+    assert!(creates("/%7Eold") && !creates("/~old") && sees_backup("~old").await);
 }
