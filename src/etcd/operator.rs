@@ -73,6 +73,17 @@ impl OwnEtcd {
         self.view().await.is_ok()
     }
 
+    /// Whether the servers list this host, and were not recovered since it last saw them.
+    ///
+    /// # Errors
+    ///
+    /// No majority answers.
+    pub async fn counts_this_host(&self) -> Result<bool, String> {
+        let view = self.view().await?;
+        let is_listed = self.list.own_host.as_ref().is_some_and(|own| view.hosts.contains_key(own));
+        Ok(is_listed && view.generation == self.list.generation)
+    }
+
     /// Whether a majority says that this host was removed. If it was off at that time, its own files do not show it.
     pub async fn has_removed_this_host(&self) -> bool {
         let Some(own) = &self.list.own_host else { return false };

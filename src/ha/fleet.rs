@@ -51,6 +51,8 @@ pub struct OwnFacts {
     /// By the wall clock, which outlasts a boot: how long ago the record last had this host's generation as the
     /// latest. `None`: it has had a later one.
     pub confirmed: Option<Duration>,
+    /// A majority of the DCS of this host's generation answers, and counts this host as one of its own.
+    pub is_vouched_for: bool,
     /// If it leads: what the record should have.
     pub state: Option<FleetState>,
     /// The hosts for which its invitation was made.
@@ -119,14 +121,17 @@ pub fn decide(sight: &FleetSight<'_>) -> FleetStep {
     if lacks_dcs && is_idle { FleetStep::Wait(WaitReason::Dcs) } else { step }
 }
 
-/// An outage of the repository stops no member. After a boot, a host waits for it a while, and then starts unless a new
-/// generation may have begun by itself.
+/// An outage of the repository stops no member. After a boot, a host waits for it a while, and then starts only beside
+/// a leader of its own generation. `fleet recover` may have begun a later one a minute after the host went off.
 fn without_record(sight: &FleetSight<'_>, unread: Duration) -> FleetStep {
-    let FleetSight { policy, own, .. } = sight;
-    let is_recent = own.confirmed.is_some_and(|age| policy.recover_after.is_none_or(|limit| age < limit));
-    match sight.report.phase == HostPhase::NotReady && !own.is_started && is_recent && unread >= policy.patience() {
-        true => FleetStep::Start,
-        false => FleetStep::Wait(WaitReason::NoRecord),
+    let FleetSight { policy, own, report, .. } = sight;
+    let has_waited = report.phase == HostPhase::NotReady && !own.is_started && unread >= policy.patience();
+    if !has_waited || own.confirmed.is_none() {
+        FleetStep::Wait(WaitReason::NoRecord)
+    } else if own.is_vouched_for && report.sees_leader {
+        FleetStep::Start
+    } else {
+        FleetStep::Wait(WaitReason::GenerationUnknown)
     }
 }
 

@@ -141,7 +141,7 @@ impl Machine<'_> {
             let Some((step, reading)) = self.decide().await? else { return Ok(()) };
             let is_repeated = before.replace(step.clone()).is_some_and(|before| before == step);
             let activity = match (&step, &reading.record) {
-                (FleetStep::Wait(WaitReason::NoRecord), Err((why, _))) => Some(format!("cannot use the record: {why}")),
+                (FleetStep::Wait(reason), Err((why, _))) => Some(format!("{reason}: {why}")),
                 (FleetStep::Wait(WaitReason::Content), Ok(record)) if record.unsaved_key.is_some() => {
                     record.unsaved_key.clone()
                 }
@@ -236,6 +236,7 @@ impl Machine<'_> {
             is_started: self.programs.is_started(),
             system_id: system_id.map(|id| id.to_string()),
             confirmed: note.confirmed_at.map(|at| SystemClock.since_epoch().abs_diff(Duration::from_secs(at))),
+            is_vouched_for: seen.is_vouched_for,
             state: seen.state.and_then(complete),
             invited: invited.unwrap_or_default(),
             members: seen.view.as_deref().map(apis_of).unwrap_or_default(),

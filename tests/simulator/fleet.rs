@@ -204,18 +204,26 @@ fn a_lost_host_is_forgotten_when_it_is_replaced() {
 }
 
 #[test]
-fn an_outage_of_the_repository_keeps_only_doubtful_hosts_off() {
-    for (recovers, off_for, starts) in [(false, 100, true), (true, 10, true), (true, 100, false)] {
-        let (mut world, names) = whole(recovers);
-        for name in &names {
-            world.switch_off(name, false);
-            world.machine(name).reaches_repository = false;
+fn without_the_record_a_host_starts_only_beside_a_leader_of_its_generation() {
+    let cases = [(1, false, true), (2, false, false), (3, false, false), (2, true, false), (3, true, false)];
+    for recovers in [false, true] {
+        for (lost, is_recovered, starts) in cases {
+            let (mut world, names) = whole(recovers);
+            for name in &names[..lost] {
+                world.switch_off(name, false);
+                world.machine(name).reaches_repository = false;
+            }
+            world.is_ordered = is_recovered;
+            (0..lost).filter(|_| is_recovered).for_each(|_| world.launch(false));
+            world.run(30).unwrap();
+            assert_eq!(world.origins().len(), 1 + usize::from(is_recovered));
+            names[..lost].iter().for_each(|name| world.boot(name));
+            world.run(4).unwrap();
+            assert!(world.runs(&names[0]).is_none(), "the repository may only be late");
+            world.run(10).unwrap();
+            assert_eq!(world.runs(&names[0]).is_some(), starts, "{recovers} {lost} {is_recovered}");
+            names.iter().for_each(|name| world.reconnect(name));
+            world.run_until_whole(SETTLING).unwrap();
         }
-        world.run(off_for).unwrap();
-        names.iter().for_each(|name| world.boot(name));
-        world.run(4).unwrap();
-        assert!(!world.has_leader(), "the repository may only be late");
-        world.run(10).unwrap();
-        assert_eq!(world.has_leader(), starts, "{recovers} {off_for}");
     }
 }

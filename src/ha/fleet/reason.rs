@@ -10,6 +10,8 @@ pub enum WaitReason {
     Content,
     /// The record cannot be read.
     NoRecord,
+    /// The record cannot be read, and no running cluster shows that its generation is the latest.
+    GenerationUnknown,
     /// It has a member that the fleet does not know.
     Foreign,
     /// An operator has removed its member.
@@ -57,6 +59,7 @@ impl fmt::Display for WaitReason {
         match self {
             Self::Content => Ok(()),
             Self::NoRecord => f.write_str("cannot use the record"),
+            Self::GenerationUnknown => f.write_str("keeps its member off, because the fleet may have been recovered without it (see \"Fleets\" in the book), and cannot use the record"),
             Self::Foreign => {
                 f.write_str("has a member that is not the fleet's; end this machine, or run `pgherd reset`")
             }

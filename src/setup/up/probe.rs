@@ -41,6 +41,8 @@ pub(super) struct Probe {
     pub(super) state: Option<FleetState>,
     /// `None`: no majority of the servers of the DCS answers.
     pub(super) view: Option<Arc<ClusterView>>,
+    /// See [`OwnFacts::is_vouched_for`](pgherd_ha::fleet::OwnFacts::is_vouched_for).
+    pub(super) is_vouched_for: bool,
 }
 
 /// Asks the member and its DCS, unless it `is_superseded`.
@@ -53,7 +55,8 @@ pub(super) async fn probe(places: &Places, local: &LocalConfig, is_superseded: b
         };
     }
     let (status, view) = tokio::join!(timeout(LIMIT, status(places, local)), timeout(LIMIT, view(places, local)));
-    let (status, view, list) = (status.ok().flatten().unwrap_or_default(), view.ok().flatten(), places.server_list());
+    let (status, list) = (status.ok().flatten().unwrap_or_default(), places.server_list());
+    let (view, counts_this_host) = view.ok().flatten().unzip();
     let is_running =
         |roles: &[&str]| status.state == "running" && status.role.as_deref().is_some_and(|it| roles.contains(&it));
     let (is_primary, has_lock) =
@@ -78,7 +81,8 @@ pub(super) async fn probe(places: &Places, local: &LocalConfig, is_superseded: b
     });
     let sees_leader = is_primary || view.as_ref().is_some_and(|view| view.leader_name().is_some());
     let (wal, has_majority) = (end_of_wal(&status), view.is_some());
-    Probe { report: HostReport { api, phase, wal, has_majority, sees_leader, ..HostReport::default() }, state, view }
+    let report = HostReport { api, phase, wal, has_majority, sees_leader, ..HostReport::default() };
+    Probe { report, state, view, is_vouched_for: counts_this_host == Some(true) }
 }
 
 async fn status(places: &Places, local: &LocalConfig) -> Option<NodeStatus> {
@@ -87,12 +91,13 @@ async fn status(places: &Places, local: &LocalConfig) -> Option<NodeStatus> {
     (status.data.get("patroni")?.get("name")? == local.name.as_str()).then_some(status)
 }
 
-async fn view(places: &Places, local: &LocalConfig) -> Option<Arc<ClusterView>> {
+/// The cluster, and whether its DCS counts this host as its own. All generations share an external DCS.
+async fn view(places: &Places, local: &LocalConfig) -> Option<(Arc<ClusterView>, bool)> {
     let config = external_dcs::read(&places.member(&local.scope).to_string_lossy()).ok()?;
     let (dcs, etcd) = (external_dcs::connect(&config, &local.scope).ok()?, OwnEtcd::open(&config.dcs).ok()?);
-    let majority = OptionFuture::from(etcd.as_ref().map(OwnEtcd::has_majority));
-    let majority = async { if majority.await == Some(false) { Err(()) } else { Ok(()) } };
-    tokio::try_join!(async { dcs.load().await.map_err(drop) }, majority).ok().map(|(view, ())| view)
+    let counts = OptionFuture::from(etcd.as_ref().map(OwnEtcd::counts_this_host));
+    let counts = async { counts.await.unwrap_or(Ok(true)).map_err(drop) };
+    tokio::try_join!(async { dcs.load().await.map_err(drop) }, counts).ok()
 }
 
 fn end_of_wal(status: &NodeStatus) -> Option<(Timeline, Lsn)> {

@@ -440,3 +440,30 @@ fn a_running_cluster_becomes_a_fleet() {
         assert!(!platform.lab.output(2).contains("starts its member"));
     });
 }
+
+#[test]
+fn without_the_record_a_host_starts_only_beside_a_leader_of_its_generation() {
+    lab::run(|lab| {
+        let mut platform = Platform::create(lab, 3, "never");
+        let writer = platform.start_writing(&[0, 1, 2]);
+        let (here, away) = (platform.dir.join("backups"), platform.dir.join("away"));
+        platform.cut_power(&[1]);
+        fs::rename(&here, &away).unwrap();
+        platform.boot(&[1]);
+        platform.until("return of a replica", |_| health(1, "/replica") == "200");
+        fs::rename(&away, &here).unwrap();
+        platform.wait_whole(&[0, 1, 2]);
+
+        platform.cut_power(&[0, 1]);
+        platform.succeeds(&["recover", "--yes"]);
+        fs::rename(&here, &away).unwrap();
+        platform.boot(&[0, 1]);
+        for host in [0, 1] {
+            platform.lab.wait_for(host, "keeps its member off");
+        }
+        platform.wait_for_write(&writer);
+        assert_eq!([0, 1].map(|host| health(host, "/health")), ["503", "503"]);
+        fs::rename(&away, &here).unwrap();
+        platform.wait_whole(&[2, 0, 1]);
+    });
+}

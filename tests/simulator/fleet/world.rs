@@ -47,6 +47,8 @@ pub(super) struct Machine {
 #[derive(Clone, Debug, Default)]
 struct Process {
     is_started: bool,
+    /// It has started its member without the record when a later generation had begun.
+    has_started_late: bool,
     is_superseded: bool,
     invited: BTreeSet<String>,
     silences: Silences,
@@ -95,7 +97,7 @@ pub(super) struct World {
     cached: BTreeMap<String, HostReport>,
     pub(super) is_ordered: bool,
     pub(super) is_paused: bool,
-    /// A member of an earlier generation has run without the repository: the risk to which the owner has consented.
+    /// A member has run on into a later generation without the repository: the risk to which the owner has consented.
     is_at_risk: bool,
     log: Vec<String>,
 }
@@ -230,13 +232,18 @@ impl World {
         }
     }
 
-    fn runs(&self, name: &str) -> Option<&Machine> {
+    pub(super) fn runs(&self, name: &str) -> Option<&Machine> {
         self.machines.get(name).filter(|machine| machine.process.as_ref().is_some_and(|process| process.is_started))
     }
 
     /// The cluster in which this host reaches a majority.
     fn majority(&self, name: &str) -> Option<u64> {
-        let own = self.runs(name).filter(|machine| !machine.is_removed)?;
+        self.majority_for(self.runs(name)?)
+    }
+
+    /// The cluster in which this machine reaches a majority, also while its own programs do not run.
+    fn majority_for(&self, machine: &Machine) -> Option<u64> {
+        let own = Some(machine).filter(|machine| !machine.is_removed)?;
         let Cluster { voters, is_deleted, .. } = &self.clusters[&own.cluster?];
         if !self.policy.has_own_etcd {
             return own.cluster.filter(|_| own.side == 0 && !is_deleted);
@@ -288,6 +295,7 @@ impl World {
             None => HostPhase::NotReady,
         };
         let leads = phase == HostPhase::Leads;
+        let reached = self.majority_for(machine).filter(|_| !process.is_superseded).map(|it| &self.clusters[&it]);
         let state = cluster.filter(|_| leads).map(|cluster| FleetState {
             generation: machine.generation.unwrap(),
             hosts: cluster.hosts.iter().cloned().collect(),
@@ -303,7 +311,7 @@ impl World {
             generation: machine.generation,
             wal: machine.wal.map(|end| (Timeline(1), Lsn(end))),
             has_majority: cluster.is_some(),
-            sees_leader: cluster.is_some_and(|cluster| cluster.leader.is_some()),
+            sees_leader: reached.is_some_and(|cluster| cluster.leader.is_some()),
             invitation: (leads && !process.invited.is_empty()).then(|| name.to_owned()),
             recovered: (process.recovery == Some(GenerationPhase::Record)).then(String::new),
             phase,
@@ -311,7 +319,8 @@ impl World {
         };
         let confirmed = machine.confirmed_at.map(|tick| (self.tick - tick) * self.policy.beat());
         let (is_started, invited) = (process.is_started, process.invited.clone());
-        (report, OwnFacts { is_started, confirmed, state, invited, ..OwnFacts::default() })
+        let is_vouched_for = reached.is_some_and(|cluster| cluster.hosts.contains(name));
+        (report, OwnFacts { is_started, confirmed, is_vouched_for, state, invited, ..OwnFacts::default() })
     }
 
     fn read(&mut self, name: &str) -> FleetRecord {
@@ -410,6 +419,13 @@ impl World {
         (machine.cluster, machine.wal) = (Some(number), machine.wal.or(Some(0)));
     }
 
+    /// `read`: the latest generation that the host has read; 0 without the record.
+    fn start(&mut self, name: &str, read: u64) {
+        let is_late = read == 0 && self.machines[name].generation < Some(self.record.number());
+        self.process(name).is_started = true;
+        self.process(name).has_started_late = is_late;
+    }
+
     fn execute(&mut self, name: &str, step: FleetStep, number: u64) -> Result<(), String> {
         let (reaches_repository, majority) = (self.opens_record(name), self.majority(name));
         let is_external = !self.policy.has_own_etcd;
@@ -419,7 +435,7 @@ impl World {
             self.note(name, &step);
         }
         match step {
-            FleetStep::Start => self.process(name).is_started = true,
+            FleetStep::Start => self.start(name, number),
             FleetStep::GiveWay => {
                 *self.process(name) = Process { is_started: false, is_superseded: true, ..self.process(name).clone() }
             }
@@ -493,7 +509,7 @@ impl World {
                     self.record.hosts.insert(name.to_owned(), report.clone());
                     self.machine(name).wrote_at = Some(self.tick);
                 } else if report.generation < Some(self.record.number()) {
-                    self.is_at_risk |= report.api.is_some();
+                    self.is_at_risk |= own.is_started && !self.process(name).has_started_late;
                 }
                 Stage::Reported(Box::new((report, own)))
             }

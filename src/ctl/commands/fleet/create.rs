@@ -60,7 +60,7 @@ pub(super) async fn run(context: &Context<'_>, config: &FleetConfig, file: &Path
             .to_owned(),
         Some(seconds) => format!(
             "If most machines are silent for {}, the others go on without them. That can lose commits, and hosts that \
-             still reach only their clients are then a second cluster. `recover_after: never` excludes both.",
+             still reach only their clients are then a second cluster. With `never`, they wait for your order.",
             span(seconds)
         ),
     })?;
