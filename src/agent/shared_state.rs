@@ -97,6 +97,10 @@ pub struct AgentState {
     refusal_logged_at: Option<Instant>,
     /// The reload that was requested: by SIGHUP, by `POST /reload`, or because a file has changed.
     pub reload: Option<ReloadScope>,
+    /// The version of the dynamic configuration that the loop has last read.
+    pub(crate) config_version: Option<pgherd_cluster::Version>,
+    /// The loop has begun a reload or read new settings, and has not yet passed them to the server.
+    pub(crate) is_reconfiguring: bool,
     /// The watchdog is required and cannot be used.
     pub is_watchdog_unusable: bool,
     /// The watchdog device is armed, or could be when this member leads. `None`: there is none.
@@ -194,6 +198,8 @@ impl SharedState {
             failsafe_since: None,
             failsafe_request: None,
             reload: None,
+            config_version: None,
+            is_reconfiguring: false,
             is_watchdog_unusable: false,
             watchdog_works: None,
             fast_failover: None,
@@ -427,6 +433,13 @@ impl SharedState {
         state.reload = state.reload.max(Some(scope));
         drop(state);
         self.wake_loop();
+    }
+
+    /// Returns the reload that was requested, which the loop begins now.
+    pub(crate) fn take_reload(&self) -> Option<ReloadScope> {
+        let mut state = self.state.lock();
+        state.is_reconfiguring |= state.reload.is_some();
+        state.reload.take()
     }
 
     /// Sends a request to the loop and waits for its reply.

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use pgherd_cluster::declared::DeclaredReport;
 use pgherd_cluster::declared::password::AgentPassword;
 use pgherd_cluster::upgrade::OldData;
+use pgherd_cluster::{ClusterView, Member, Version};
 
 /// The answer. A status document, which Patroni sends for an unknown path, does not have these fields.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -112,9 +113,18 @@ pub struct ServerHealth {
     /// `None`: this member has no `postgresql.declared`, or its agent has an earlier version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub declared: Option<DeclaredReport>,
-    /// The users of `postgresql.authentication` whose passwords follow their files, by role.
+    /// The users of `postgresql.authentication` whose passwords are in files, by role.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub agent_passwords: BTreeMap<String, AgentPassword>,
+    /// Other clusters or Citus groups have these users, too, so the leader takes no password from a file.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub shares_passwords: bool,
+    /// This standby requests WAL that its upstream has removed, and that it has not found in an archive.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_removed_wal: bool,
+    /// `None`: the agent has an earlier version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub settings_state: Option<SettingsState>,
     /// What `postgresql.memory` comes to on this member, in megabytes. `settings` lacks what is computed from it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory_budget: Option<u64>,
@@ -128,6 +138,30 @@ impl ServerHealth {
     pub fn is_as_declared(&self) -> bool {
         self.agent_passwords.values().all(AgentPassword::fits) && self.declared.iter().all(DeclaredReport::is_in_force)
     }
+
+    /// Whether this report, or the key of its member in `view`, may lack an effect of the last reload or of the
+    /// dynamic configuration in `view`. An agent of an earlier version does not tell that.
+    pub fn is_applying(&self, view: &ClusterView, member: &Member) -> bool {
+        let config = view.config.as_ref().map(|config| config.version);
+        let published = SettingsState::Applied { config, needs_restart: member.pending_restart() };
+        self.settings_state.is_some_and(|state| state != published)
+    }
+}
+
+/// How far an agent is with giving its settings to its server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "state", rename_all = "snake_case")]
+pub enum SettingsState {
+    /// The server has loaded the settings of all reloads that the agent has accepted.
+    Applied {
+        /// The version of the dynamic configuration among these settings.
+        config: Option<Version>,
+        /// A parameter waits for a restart.
+        needs_restart: bool,
+    },
+    /// The agent has not finished.
+    #[serde(other)]
+    Applying,
 }
 
 /// Another origin of a setting than the dynamic configuration.

@@ -6,22 +6,19 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
+use super::copies::Copies;
 use super::members::Members;
 use super::objects::ReleaseObjects;
 use super::pods::{MemberPod, replicas};
 use super::values::{ChartValues, MemberSettings, SharedSettings, leaves};
 use super::waiting::{Seen, say, until};
-use crate::cluster::tags::is_truthy;
-use crate::cluster::{ClusterView, Member, MemberReport, PostgresState};
+use crate::cluster::{ClusterView, Member, MemberReport};
+use crate::config::Dynamic;
 use crate::io::failure::Failure;
-use crate::postgres::REMOVED_WAL_ADVICE;
 use pgherd_answers::view::{self, Groups};
 
 mod in_force;
-
-/// The states in which the size of the data decides how long a member takes.
-const LONG_STATES: [PostgresState; 3] =
-    [PostgresState::CreatingReplica, PostgresState::CustomBootstrap, PostgresState::BootstrapStarting];
+mod way_back;
 
 /// Whether the objects are those of the upgrade, or the restored ones.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -74,6 +71,7 @@ impl<'a> Convergence<'a> {
         if replicas(&set) == 0 {
             return Ok(());
         }
+        self.check_strict_mode(&set).await?;
         self.prepare_pods(&set).await?;
         if let Err(error) = self.wait_for_members(&set).await {
             if self.members.view().await.is_ok_and(|view| view.is_unlocked() && !view.members.is_empty()) {
@@ -83,17 +81,33 @@ impl<'a> Convergence<'a> {
         }
         // A new cluster has its dynamic configuration only now, which may be that of a backup.
         self.change_shared_settings().await?;
+        self.check_strict_mode(&set).await?;
         if self.replace_pods().await? {
             self.wait_for_members(&set).await?;
         }
         let view = self.wait_for_parameters().await?;
-        if view.members.iter().any(|it| it.data.get("pending_restart").is_some_and(is_truthy)) {
+        if view.members.iter().any(Member::pending_restart) {
             self.roll(&[]).await?;
         }
         match self.direction {
             Direction::Forward => self.wait_for_the_rest(&set).await,
             Direction::Back { .. } => Ok(()),
         }
+    }
+
+    /// Fails if each commit would wait for a standby that will never come.
+    async fn check_strict_mode(&self, set: &Value) -> Result<(), Failure> {
+        if self.direction != Direction::Forward || replicas(set) != 1 {
+            return Ok(());
+        }
+        let view = self.members.view().await?;
+        let Some((settings, _)) = view.config_document().map(Dynamic::from_document) else { return Ok(()) };
+        let is_strict = settings.synchronous_mode_strict && settings.is_synchronous() && !settings.is_standby_cluster();
+        // With an external etcd, the cluster may have members outside of this release.
+        if is_strict && view.members.iter().all(|member| member.name.starts_with(&self.values.name)) {
+            return Err(Failure::new("with synchronous_mode_strict, a single member completes no commit"));
+        }
+        Ok(())
     }
 
     /// Gives the pods their new files. Replaces outdated pods that are not ready: the change may be their cure, and
@@ -145,6 +159,8 @@ impl<'a> Convergence<'a> {
     /// member may need its new settings, a larger volume or the removal of another member to become ready.
     async fn wait_for_members(&self, set: &Value) -> Result<(), Failure> {
         let mut reloaded = BTreeSet::new();
+        let mut restarted = BTreeSet::new();
+        let mut copies = Copies::default();
         let had = self.objects.saved().await?.and_then(|saved| saved.spec["replicas"].as_u64()).unwrap_or_default();
         let mut added = BTreeSet::from_iter((had..replicas(set)).map(|it| format!("{}-{it}", self.values.name)));
         until(self.values.patience(), async || {
@@ -153,8 +169,11 @@ impl<'a> Convergence<'a> {
             if let Some(broken) = broken(&pods).filter(|_| self.old.is_none_or(|old| old == self.new)) {
                 return Err(broken);
             }
-            if self.direction == Direction::Forward {
-                self.objects.grow_claims(set).await?;
+            match self.direction {
+                Direction::Forward => _ = self.objects.grow_claims(set).await?,
+                Direction::Back { .. } => {
+                    self.restart_unreachable(&pods, &view, &reloaded, &mut restarted).await?;
+                }
             }
             let mut missing = Vec::from_iter(pods.iter().filter_map(|pod| obstacle(pod, &view)));
             if pods.len() as u64 != replicas(set) {
@@ -178,8 +197,7 @@ impl<'a> Convergence<'a> {
             // At an installation over the pods of another StatefulSet, Kubernetes replaces them.
             let adopted = pods.iter().find(|pod| self.old.is_none() && !pod.is_current);
             missing.extend(adopted.map(|pod| format!("the pod {} has not been replaced", pod.name)));
-            let is_busy = |it: &&Member| it.state().is_some_and(|state| LONG_STATES.contains(&state));
-            Ok(match view.members.iter().find(is_busy) {
+            Ok(match view.members.iter().find(|member| copies.advances(member)) {
                 Some(member) => Seen::Working(format!("{} gets its data", member.name)),
                 None => Seen::unless(missing.into_iter().next()),
             })
@@ -203,11 +221,14 @@ impl<'a> Convergence<'a> {
         None
     }
 
-    /// Gives an added member a new copy, once, if its volume has old data for which the leader has no WAL any more.
+    /// Gives an added member a new copy, once, if its volume has old data for which the WAL is gone.
     async fn renew_stale_data(&self, view: &ClusterView, added: &mut BTreeSet<String>) -> Result<(), Failure> {
         for member in &view.members {
-            let is_stale = MemberReport::of(&member.data).failure.is_some_and(|it| it.ends_with(REMOVED_WAL_ADVICE));
-            if is_stale && added.remove(member.name.as_str()) {
+            let is_stale = added.contains(member.name.as_str())
+                && MemberReport::of(&member.data).failure.is_some()
+                && self.members.health(member).await.is_ok_and(|health| health.lacks_removed_wal);
+            if is_stale {
+                added.remove(member.name.as_str());
                 self.members.ctl("reinit", &[&member.name, "--yes"]).await?;
             }
         }

@@ -11,6 +11,7 @@ use tempfile::TempDir;
 use tokio::process::Command;
 
 use super::values::{ChartValues, MemberSettings};
+use crate::api::login::LoginResult;
 use crate::api::server_health::ServerHealth;
 use crate::api::{Client, reload};
 use crate::cluster::operations::order::Claim;
@@ -123,6 +124,18 @@ impl Members {
             Ok(answer) => Ok(Some(format!("{name}: {}", answer.text))),
             Err(error) => Ok(Some(format!("{name}: {}", chain(&error)))),
         }
+    }
+
+    /// Why a standby could not connect to the leader again, or why that is not known. A stream outlives the rules and
+    /// the password with which it began.
+    pub(super) async fn replication_problem(&self, member: &Member) -> Option<String> {
+        let why = match self.client.get_guarded(member.api_url().unwrap_or_default(), "/login?user=replication").await {
+            Ok(answer) => {
+                serde_json::from_str::<LoginResult>(&answer.text).map_or(Some(answer.text), |it| it.problem)?
+            }
+            Err(error) => chain(&error),
+        };
+        Some(format!("{} cannot log in to the leader for replication: {why}", member.name))
     }
 
     /// The state of a member's server, or why it is not known.

@@ -7,15 +7,19 @@
 //! follows from the present state, so the next upgrade or rollback completes one that was interrupted.
 //!
 //! ```text
-//! values    what the chart asks for, and whether a server has it
-//! pods      what the status of a pod or a claim means; pure
-//! objects   the objects of the release in Kubernetes
-//! members   the agents, and pgherdctl
-//! converge  the steps that bring the members to the objects, and see the result
-//! waiting   time limits, and the log
+//! values      what the chart asks for, and whether a server has it
+//! pods        what the status of a pod or a claim means; pure
+//! copies      whether a member gets on with its data; pure
+//! objects     the objects of the release in Kubernetes
+//! members     the agents, and pgherdctl
+//! etcd_hosts  whether new servers of etcd have this cluster
+//! converge    the steps that bring the members to the objects, and see the result
+//! waiting     time limits, and the log
 //! ```
 
 mod converge;
+mod copies;
+mod etcd_hosts;
 mod members;
 mod objects;
 mod pods;
@@ -52,6 +56,7 @@ async fn before(values: &ChartValues, objects: &ReleaseObjects<'_>) -> Result<()
     let prepared = async {
         values.check(Some(&settings), None)?;
         objects.check_claims(&set).await?;
+        Box::pin(etcd_hosts::check(values, &settings)).await?;
         prepare_members(values, objects, &settings).await
     };
     let leader_stays = prepared.await.map_err(|why| Failure::new("nothing was changed").because(why))?;

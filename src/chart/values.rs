@@ -26,6 +26,9 @@ pub(super) struct ChartValues {
     /// The size of each volume, as a quantity of Kubernetes.
     pub(super) storage: Value,
     pub(super) has_pgbouncer: bool,
+    /// The servers of an external etcd.
+    #[serde(default)]
+    pub(super) etcd_hosts: Vec<String>,
     /// Whether a chart with this hook has installed the release.
     is_new: bool,
     config: Value,
@@ -105,6 +108,15 @@ impl MemberSettings {
     /// The files that an agent reads, in its order.
     pub(super) fn files(&self) -> Vec<(String, String)> {
         self.0.clone().into_iter().filter(|(name, _)| name.ends_with(".yml") || name.ends_with(".yaml")).collect()
+    }
+
+    /// These settings, with this server as the only one of etcd.
+    pub(super) fn with_etcd_host(&self, host: &str) -> Self {
+        let mut document = self.document();
+        document["etcd3"]["hosts"] = [host].into();
+        // Without this setting, the client would go on to the other servers.
+        document["etcd3"]["use_proxies"] = true.into();
+        Self([("all.yml".to_owned(), document.to_string())].into())
     }
 
     pub(super) fn document(&self) -> Value {

@@ -27,7 +27,6 @@ pub mod version_paths;
 pub mod wal;
 
 pub use server::Server;
-pub use server::skipped_wal::REMOVED_WAL_ADVICE;
 
 use std::sync::Arc;
 use std::time::Duration;

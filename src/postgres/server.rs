@@ -28,7 +28,7 @@ mod role;
 mod settings;
 mod shutdown_slot;
 mod shutdown_watch;
-pub(crate) mod skipped_wal;
+mod skipped_wal;
 mod slot_copies;
 mod start;
 mod step_errors;
@@ -213,6 +213,16 @@ impl Server {
     /// The postmaster last seen, with the program that it ran, which helps to find its processes.
     pub fn known_server(&self) -> KnownServer {
         self.inner.installation.postmaster.known()
+    }
+
+    /// Whether the running server needs a restart for its settings. `None`: the agent is still applying them.
+    pub fn needs_restart(&self) -> Option<bool> {
+        settings::needs_restart(&self.inner)
+    }
+
+    /// Whether this standby requests WAL that its upstream has removed. A standby asks its archive first.
+    pub fn lacks_removed_wal(&self) -> bool {
+        self.inner.known.lock().lacks_removed_wal
     }
 
     /// Sets, once, what a switchover, restart or shutdown waits for after its checkpoint. It needs a time limit.

@@ -25,12 +25,21 @@ impl AgentPasswordFiles {
         Self { files, server, shared, comparer: PasswordComparer::default() }
     }
 
-    /// The passwords as last read. There are none if other clusters share them, whose members the leader does not ask,
-    /// and while `rotate authority` replaces them.
-    pub(crate) fn wanted(&self) -> RolePasswords {
-        let (config, origins) = (self.server.installation().config(), self.files.origins());
+    /// Whether other clusters or Citus groups have these users, too. The leader does not ask their members.
+    pub(crate) fn are_shared(&self) -> bool {
         let has_other_site = self.shared.read(|it| it.settings.sites.is_some() || it.settings.is_standby_cluster());
-        if has_other_site || config.citus.is_some() || !self.files.rotating.lock().restapi.is_empty() {
+        has_other_site || self.server.installation().config().citus.is_some()
+    }
+
+    /// The passwords that the leader may set.
+    pub(crate) fn wanted(&self) -> RolePasswords {
+        if self.are_shared() { RolePasswords::new() } else { self.in_files() }
+    }
+
+    /// The passwords as last read. There are none while `rotate authority` replaces them.
+    pub(crate) fn in_files(&self) -> RolePasswords {
+        let (config, origins) = (self.server.installation().config(), self.files.origins());
+        if !self.files.rotating.lock().restapi.is_empty() {
             return RolePasswords::new();
         }
         let users = [

@@ -22,7 +22,9 @@ pub(crate) struct Settings {
     /// The member's name, addresses and local options.
     pub(crate) node: NodeConfig,
     /// The version of the `config` key that was last read.
-    version: Option<Version>,
+    pub(crate) version: Option<Version>,
+    /// The last reload waits for the disk.
+    pub(crate) is_reading: bool,
     /// Version and `ttl` of the copy in the data directory.
     cached_copy: Option<(Version, Duration)>,
     /// The problems with the member's own addresses that were logged.
@@ -41,6 +43,7 @@ impl Settings {
             dynamic: configured.settings,
             node: configured.node,
             version: None,
+            is_reading: false,
             cached_copy: None,
             address_problems: Vec::new(),
         }
@@ -130,6 +133,7 @@ impl Settings {
 
     /// Reads the local files again.
     pub(crate) fn reload(&mut self, scope: ReloadScope, ports: &Ports, jobs: &mut Jobs) {
+        self.is_reading = true;
         match ports.config_source.reload(scope) {
             Some(outcome) => {
                 if outcome == Ok(false) && scope == ReloadScope::All {
@@ -155,6 +159,7 @@ impl Settings {
     }
 
     fn reloaded(&mut self, outcome: Result<bool, String>, ports: &Ports, jobs: &mut Jobs) {
+        self.is_reading = false;
         match outcome {
             Ok(_) => self.apply(&self.dynamic.document.clone(), true, ports, jobs),
             Err(error) => error!(%error, "the local configuration was not reloaded, the old one stays in force"),

@@ -2,6 +2,7 @@
 //! the server, and background jobs that never delay it. Backups have their own worker (`backups`).
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use tokio::runtime::Handle;
@@ -31,11 +32,21 @@ pub(crate) struct Jobs {
     task: Option<TaskHandle>,
     checkpoint: Option<JoinHandle<Result<(), PgError>>>,
     reconfiguration: Option<JoinHandle<()>>,
+    /// The number of unfinished ones. A job wakes the loop before its handle says that it has ended.
+    reconfigurations: Arc<AtomicUsize>,
 }
 
 impl Jobs {
     pub(crate) fn new(postgres: Arc<dyn Postgres>, helpers: Handle, wake: Arc<Notify>) -> Self {
-        Self { postgres, helpers, wake, task: None, checkpoint: None, reconfiguration: None }
+        Self {
+            postgres,
+            helpers,
+            wake,
+            task: None,
+            checkpoint: None,
+            reconfiguration: None,
+            reconfigurations: Arc::default(),
+        }
     }
 
     /// The exclusive task, if one is running.
@@ -105,10 +116,17 @@ impl Jobs {
         });
     }
 
+    /// Whether a new configuration is on its way to the server.
+    pub(crate) fn is_reconfiguring(&self) -> bool {
+        self.reconfigurations.load(Ordering::Acquire) > 0
+    }
+
     /// Applies a new configuration to the server, after any earlier one has been applied.
     pub(crate) fn reconfigure(&mut self, config: Arc<PostgresConfig>, force: bool) {
         let (postgres, wake) = (Arc::clone(&self.postgres), Arc::clone(&self.wake));
         let earlier = self.reconfiguration.take();
+        let unfinished = Arc::clone(&self.reconfigurations);
+        unfinished.fetch_add(1, Ordering::AcqRel);
         self.reconfiguration = Some(spawn::task_on(&self.helpers, async move {
             if let Some(earlier) = earlier {
                 let _ = earlier.await;
@@ -116,6 +134,7 @@ impl Jobs {
             if let Err(error) = postgres.configure(config, force).await {
                 error!(error = field(&error), "the PostgreSQL configuration was not applied");
             }
+            unfinished.fetch_sub(1, Ordering::AcqRel);
             wake.notify_one();
         }));
     }

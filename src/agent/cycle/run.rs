@@ -217,8 +217,7 @@ impl Runner {
         let executor = &mut self.executor;
         executor.is_leaving = is_leaving;
         executor.retry.begin();
-        let mut reload = None;
-        executor.shared.update(|state| reload = state.reload.take());
+        let reload = executor.shared.take_reload();
         let has_reloaded = executor.settings.finish_reload(&executor.ports, &mut executor.jobs);
         if let Some(scope) = reload {
             executor.settings.reload(scope, &executor.ports, &mut executor.jobs);
@@ -387,6 +386,8 @@ impl Runner {
         let awaits_upstream = seen.instance.monitor.as_ref().is_some_and(Monitor::awaits_upstream);
         executor.shared.update(|state| {
             state.unable_from = unable_from;
+            state.config_version = executor.settings.version;
+            state.is_reconfiguring = executor.settings.is_reading || executor.jobs.is_reconfiguring();
             state.node = node.clone();
             if *state.settings != *settings {
                 state.longest_ttl = state.longest_ttl.max(settings.ttl);

@@ -16,7 +16,7 @@ use tokio::time::timeout;
 use super::collations::IndexCollations;
 use crate::config::password_files::AgentPasswordFiles;
 use crate::shared_state::SharedState;
-use pgherd_api::server_health::{ServerHealth, SettingOverride, WalSlot};
+use pgherd_api::server_health::{ServerHealth, SettingOverride, SettingsState, WalSlot};
 use pgherd_cluster::declared::{DeclaredObstacle, DeclaredReport};
 use pgherd_config::by_role::SettingsRole;
 use pgherd_config::parameters::is_controlled;
@@ -92,8 +92,27 @@ impl ServerHealthReader {
         Some(DeclaredReport { declaration, obstacles, ..DeclaredReport::default() })
     }
 
+    fn settings_state(&self) -> SettingsState {
+        let passed = self.shared.read(|it| (it.reload.is_none() && !it.is_reconfiguring).then_some(it.config_version));
+        match passed.zip(self.server.needs_restart()) {
+            Some((config, needs_restart)) => SettingsState::Applied { config, needs_restart },
+            None => SettingsState::Applying,
+        }
+    }
+
     /// The error says why the state is not known.
     pub(crate) async fn read(&self) -> Result<ServerHealth, String> {
+        let before = self.settings_state();
+        let health = self.read_server().await?;
+        Ok(ServerHealth {
+            settings_state: Some(if self.settings_state() == before { before } else { SettingsState::Applying }),
+            shares_passwords: self.passwords.are_shared(),
+            lacks_removed_wal: self.server.lacks_removed_wal(),
+            ..health
+        })
+    }
+
+    async fn read_server(&self) -> Result<ServerHealth, String> {
         let permit = timeout(DISK_TIMEOUT, Arc::clone(&self.reading).acquire_owned()).await.ok().and_then(Result::ok);
         let permit = Arc::new(permit.ok_or_else(|| "another request reads the same; try again".to_owned())?);
         let session = self.server.installation().connect_local(None, "Patroni", CONNECT_LIMIT).await;
@@ -107,7 +126,7 @@ impl ServerHealthReader {
         let barred_roles = query::barred_roles(&session, &self.roles()).await.unwrap_or_default();
         let databases = query::open_databases(&session).await.unwrap_or_default();
         let mut health: ServerHealth = serde_json::from_value(health).map_err(|error| error.to_string())?;
-        let compared = self.passwords.compare(&session, &self.passwords.wanted()).await;
+        let compared = self.passwords.compare(&session, &self.passwords.in_files()).await;
         health.agent_passwords = compared.map_err(|error| error.to_string())?;
         health.declared = self.declared(session, Arc::clone(&permit)).await;
         (health.trusting_rules, health.barred_roles) = (trusting_rules, barred_roles);

@@ -29,6 +29,8 @@ kinds! {
 }
 
 const SAME_FILE: &str = "give all members the same file; when all run and have it, the primary sets the password";
+const SHARED_PASSWORD: &str =
+    "write the present password into the file: no primary sets a password that other clusters use";
 
 pub(super) fn find(facts: &Facts<'_>, found: &mut Found) {
     let reports = Vec::from_iter(facts.healths().filter_map(|(name, health)| Some((name, health.declared.as_ref()?))));
@@ -99,6 +101,7 @@ fn agent_passwords(facts: &Facts<'_>, found: &mut Found) {
             let text = format!("the password file on {member} does not have the present password of {role}");
             found.raise(PASSWORD_FILE_DIFFERS, text).on(member).say(match password.changed {
                 Some(ChangedSide::Server) => "it was changed in PostgreSQL; write it into the file, or change it back",
+                Some(ChangedSide::File) | None if health.shares_passwords => SHARED_PASSWORD,
                 Some(ChangedSide::File) | None => SAME_FILE,
             });
         }

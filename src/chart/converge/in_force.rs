@@ -1,10 +1,8 @@
 //! Waits until the servers, the volumes and PgBouncer have what the values ask for.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use serde_json::Value;
-use tokio::time::Instant;
 
 use super::{Convergence, Direction};
 use crate::chart::values::{MemberSettings, ParameterLack, lack};
@@ -14,10 +12,7 @@ use crate::config::by_role::SettingsRole;
 use crate::io::failure::Failure;
 use pgherd_answers::answers::servers::{wrong_access_rules, wrong_parameters};
 use pgherd_answers::conditions::{Facts, Health};
-use pgherd_answers::view::{self, ClusterTiming, Groups, ServerReport, ServerReports};
-
-/// How long an agent may take to apply its files and to publish a pending restart, besides a cycle.
-const SETTLE_TIME: Duration = Duration::from_secs(1);
+use pgherd_answers::view::{self, Groups, ServerReport, ServerReports};
 
 impl Convergence<'_> {
     async fn reports(&self, view: &ClusterView) -> ServerReports {
@@ -37,15 +32,21 @@ impl Convergence<'_> {
             Direction::Forward => self.values.tolerated(self.old),
             Direction::Back { .. } => self.old.map(MemberSettings::document).unwrap_or_default(),
         };
-        let (cluster, mut since) = (&self.values.name, Instant::now());
+        let cluster = &self.values.name;
         until(self.values.patience(), async || {
             let view = self.members.view().await?;
-            let is_settled = since.elapsed() > ClusterTiming::of(&view).loop_wait + SETTLE_TIME;
             let reports = self.reports(&view).await;
+            // Until an agent has applied its settings, it reports the mistakes of the earlier ones.
+            let is_applying = |it: &&Member| matches!(reports.get(&it.name), Some(Ok(report)) if report.health.is_applying(&view, it));
+            if let Some(member) = view.members.iter().find(is_applying) {
+                return Ok(Seen::NotYet(format!("{} applies its settings", member.name)));
+            }
             let wrong = wrong_access_rules(cluster, &reports).or_else(|| wrong_parameters(cluster, &reports, |_| true));
-            // Until an agent has applied its files, it reports the mistakes of the earlier ones.
-            if let Some(wrong) = wrong {
-                return if is_settled { Err(Failure::new(wrong.text)) } else { Ok(Seen::NotYet(wrong.text)) };
+            match (wrong, self.direction) {
+                (Some(wrong), Direction::Forward) => return Err(Failure::new(wrong.text)),
+                // The restored pods may have an agent that does not tell when it has applied its settings.
+                (Some(wrong), Direction::Back { .. }) => return Ok(Seen::NotYet(wrong.text)),
+                (None, _) => {}
             }
             for (name, report) in reports {
                 let role = view.member(&name).and_then(Member::role).and_then(SettingsRole::of);
@@ -66,15 +67,14 @@ impl Convergence<'_> {
                     Ok(Some(ParameterLack::Differs(parameter))) => format!("{parameter} does not have its value"),
                     Err(why) => why,
                 };
-                since = Instant::now();
                 return Ok(Seen::NotYet(format!("{name}: {why}")));
             }
-            Ok(if is_settled { Seen::Done(view) } else { Seen::NotYet("the members apply their settings".to_owned()) })
+            Ok(Seen::Done(view))
         })
         .await
     }
 
-    /// Waits for the declared objects, the passwords, the volumes and PgBouncer.
+    /// Waits for the declared objects, the passwords, the standbys' logins, the volumes and PgBouncer.
     pub(super) async fn wait_for_the_rest(&self, set: &Value) -> Result<(), Failure> {
         until(self.values.patience(), async || {
             if let Some(claim) = self.objects.grow_claims(set).await? {
@@ -84,19 +84,30 @@ impl Convergence<'_> {
                 let pods = format!("--selector pgherd/pgbouncer={}", self.values.name);
                 return Ok(Seen::NotYet(format!("PgBouncer is not ready; see `kubectl logs {pods}`")));
             }
-            let unready = self.objects.pods().await?.into_iter().find_map(|pod| pod.obstacle);
-            Ok(Seen::unless(unready.or(self.undeclared(&*self.members.view().await?).await)))
+            let view = self.members.view().await?;
+            for pod in self.objects.pods().await? {
+                let problem = match view.member(&pod.name) {
+                    _ if pod.obstacle.is_some() => pod.obstacle,
+                    None => Some(format!("{} is no member of the cluster", pod.name)),
+                    Some(_) if view.has_lock(&pod.name) => None,
+                    Some(standby) => self.members.replication_problem(standby).await,
+                };
+                if let Some(problem) = problem {
+                    return Ok(Seen::NotYet(problem));
+                }
+            }
+            Ok(Seen::unless(self.undeclared(&view).await))
         })
         .await
     }
 
     /// Why the roles, databases and extensions are not as declared.
     async fn undeclared(&self, view: &ClusterView) -> Option<String> {
-        // A standby cluster has what its source has.
+        let mut reports = self.reports(view).await;
+        // A standby cluster has the objects of its source, but its agents need the passwords of that source.
         if view.leader_member().and_then(Member::role) == Some(Role::StandbyLeader) {
-            return None;
+            reports.values_mut().flatten().for_each(|report| report.health.declared = None);
         }
-        let reports = self.reports(view).await;
         let (name, _) = reports.iter().find(|(_, it)| !it.as_ref().is_ok_and(|it| it.health.is_as_declared()))?;
         let shown = view::members(&self.values.name, Groups::Plain, view, false);
         let health = Health::of(&Facts { servers: Some(&reports), ..Facts::of(&shown, 0) });

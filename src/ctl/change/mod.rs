@@ -1,6 +1,7 @@
 //! What commands need to change a cluster and to observe the result. Begin with [`cluster_session`].
 
 pub(super) mod advice;
+pub(super) mod applied_settings;
 pub(super) mod backups;
 pub(super) mod citus;
 pub(super) mod claims;

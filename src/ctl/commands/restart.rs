@@ -8,7 +8,7 @@ use crate::change::follow::Follower;
 use crate::change::member_request::MemberRequest;
 use crate::change::pooler::{PoolerArgs, during_restart};
 use crate::change::replay::wait_for_replay;
-use crate::change::{citus, claims};
+use crate::change::{applied_settings, citus, claims};
 use crate::plan::commits::Intent;
 use crate::plan::restart::{self as plans, RestartOptions, RestartOrder, RestartPlan};
 use crate::plan::targets::{self, MemberAction, MemberSelector};
@@ -60,6 +60,9 @@ pub struct RestartArgs {
 pub(super) async fn run(context: &Context<'_>, args: &RestartArgs) -> Result<Exit, CtlError> {
     let cluster = context.cluster_name(args.cluster.given())?;
     let session = ClusterSession::new(context, cluster, context.groups())?;
+    if args.pending && session.is_strict() {
+        applied_settings::wait(&session).await?;
+    }
     let view = session.load_known().await?;
     let plan = plan(&session, &view, args).await?;
     let names: Vec<&str> = plan.members.iter().map(MemberName::as_str).collect();

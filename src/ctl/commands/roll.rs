@@ -13,6 +13,7 @@ use crate::args::cluster::ClusterArgs;
 use crate::args::features::{Asks, Completion, Features};
 use crate::args::time_span::time_limit;
 use crate::change::advice::{after_failed_restart, next_step};
+use crate::change::applied_settings;
 use crate::change::cluster_session::ClusterSession;
 use crate::change::handover::{ConsumerArgs, hand_over};
 use crate::change::member_request::MemberRequest;
@@ -115,6 +116,7 @@ pub(super) async fn run(context: &Context<'_>, args: &RollArgs) -> Result<Exit, 
         began: Instant::now(),
         session,
     };
+    applied_settings::wait(&roll.session).await?;
     roll.read_installed(&view).await?;
     if roll.confirm().await? { roll.run(&view).await } else { Ok(Exit::Done) }
 }

@@ -68,6 +68,8 @@ fn names(list: &str) -> Vec<String> {
 pub struct ParameterChanges {
     /// The file must be rewritten.
     pub is_any: bool,
+    /// The server reads one of the changed parameters only at its start.
+    pub may_need_restart: bool,
     /// One log line for each changed parameter.
     pub lines: Vec<String>,
     /// Parameters that need a restart.
@@ -114,6 +116,7 @@ impl ParameterChanges {
         let restart = if needs_restart { " (restart might be required)" } else { "" };
         self.lines.push(format!("Changed {name} from {old} to {}{restart}", quoted(new)));
         self.is_any = true;
+        self.may_need_restart |= needs_restart;
     }
 }
 

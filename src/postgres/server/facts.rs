@@ -90,6 +90,10 @@ pub(super) struct ServerFacts {
     /// Why the server has ended, did not start, or receives no WAL.
     pub(super) failure: Option<String>,
     pub(super) faulty_setting: Option<FaultySetting>,
+    /// The upstream has removed the WAL that this standby requests.
+    pub(super) lacks_removed_wal: bool,
+    /// The server was not seen to load a removed parameter's default, so it may need a restart that `pending` lacks.
+    pub(super) is_reload_unseen: bool,
     /// Why the last clone has failed. It stays during the next attempt.
     pub(super) clone_failure: Option<String>,
     /// Which of the server's file systems has no space left.

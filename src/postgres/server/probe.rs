@@ -366,6 +366,7 @@ fn present_failure(inner: &ServerInner, found: &InstanceState) -> (Option<String
     let mut known = inner.known.lock();
     if found.monitor.as_ref().is_some_and(|monitor| !monitor.in_recovery || monitor.is_streaming()) {
         (known.failure, known.faulty_setting) = (None, None);
+        known.lacks_removed_wal = false;
     }
     let failure = known.clone_failure.as_ref().or(known.failure.as_ref()).or(known.full_disk.as_ref());
     (failure.cloned(), known.faulty_setting.clone())

@@ -94,6 +94,14 @@ pub(super) async fn configure(
     apply_or_retry(inner, force).await
 }
 
+/// Whether the running server needs a restart for its settings. `None`: the agent is still applying them.
+pub(super) fn needs_restart(inner: &ServerInner) -> Option<bool> {
+    let _rewriting = inner.rewriting.try_lock().ok()?;
+    let known = inner.known.lock();
+    let is_applying = inner.must_apply_settings.load(Ordering::Acquire) || known.is_reload_unseen;
+    (!is_applying).then(|| !known.pending.is_empty())
+}
+
 pub(super) async fn set_synchronous(inner: &Arc<ServerInner>, value: Option<&str>) -> Result<(), PgError> {
     inner.known.lock().managed = value.map(str::to_owned);
     let was_overridden = value.is_some() && remove_override(inner).await?;
@@ -192,7 +200,9 @@ pub(super) async fn apply(inner: &Arc<ServerInner>, force: bool) -> Result<bool,
         return Ok(true);
     }
     if must_write {
-        inner.known.lock().pending.extend(changes.pending);
+        let mut known = inner.known.lock();
+        known.pending.extend(changes.pending);
+        known.is_reload_unseen |= changes.may_need_restart && known.pending.is_empty();
     }
     reload_after(inner, &before).await?;
     drop(rewriting);
@@ -389,7 +399,9 @@ async fn reload_after(inner: &Arc<ServerInner>, before: &BTreeMap<String, String
             );
         }
     }
-    inner.known.lock().pending = pending;
+    let mut known = inner.known.lock();
+    known.pending = pending;
+    known.is_reload_unseen = false;
     Ok(())
 }
 

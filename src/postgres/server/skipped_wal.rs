@@ -25,9 +25,6 @@ use super::ServerInner;
 /// How much WAL is copied at most. If a record is longer, which is rare, only a new clone helps.
 const LIMIT: u64 = 64 << 20;
 
-/// The end of the failure that a standby publishes if its upstream has removed the WAL that it needs.
-pub const REMOVED_WAL_ADVICE: &str = "unless an archive has it, reinitialize this member (pgherdctl reinit)";
-
 /// The size of one read.
 const CHUNK: u64 = 1 << 20;
 
@@ -70,7 +67,7 @@ pub(super) async fn copy(
     let Some(here) = wal.timelines().find(exists) else {
         // This standby has stopped at the end of a segment.
         let is_removed = needed < end && wal.read(first, 0, 1).await?.is_none();
-        return Ok(is_removed.then(|| format!("it has removed the WAL from {needed} on: {REMOVED_WAL_ADVICE}")));
+        return Ok(is_removed.then(|| note_removal(inner, &format!("from {needed} on"))));
     };
     let requested = wal.name(here, first);
     if wal.read(first, 0, 1).await?.is_some() {
@@ -102,8 +99,14 @@ pub(super) async fn copy(
     }
     Ok(Some(match position > begin {
         true => format!("it has removed segment {requested}, which this server has; the WAL after it was copied"),
-        false => format!("it has removed the WAL after segment {requested}: {REMOVED_WAL_ADVICE}"),
+        false => note_removal(inner, &format!("after segment {requested}")),
     }))
+}
+
+/// Notes that the upstream has removed this WAL, and returns the text for operators.
+fn note_removal(inner: &ServerInner, which: &str) -> String {
+    inner.known.lock().lacks_removed_wal = true;
+    format!("it has removed the WAL {which}: unless an archive has it, reinitialize this member (pgherdctl reinit)")
 }
 
 /// The WAL files of the upstream.

@@ -295,6 +295,8 @@ async fn prepare(inner: &Arc<ServerInner>, plan: &StartPlan) -> Result<Postmaste
     known.main_file = Some(text);
     known.recovery = Some(recovery);
     known.pending = pending;
+    known.is_reload_unseen = false;
+    known.lacks_removed_wal = false;
     Ok(PostmasterCommand { program: inner.installation.program_path("postgres"), args, env: BTreeMap::new() })
 }
 

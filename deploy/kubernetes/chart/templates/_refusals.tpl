@@ -70,6 +70,20 @@
 {{- $fixed = append $fixed (list "config.kubernetes.use_endpoints" (dig "kubernetes" "use_endpoints" false $old) $r.hasEndpoints) }}
 {{- $directory := dig "postgresql" "data_dir" "/home/postgres/pgdata/data" $values.config }}
 {{- $fixed = append $fixed (list "config.postgresql.data_dir" $old.postgresql.data_dir $directory) }}
+{{- $fixed = append $fixed (list "config.postgresql.config_dir" (dig "postgresql" "config_dir" "" $old) (dig "postgresql" "config_dir" "" $values.config)) }}
+{{- $fixed = append $fixed (list "config.citus.group" (dig "citus" "group" "" $old) (dig "citus" "group" "" $values.config)) }}
+{{- /* The services and the other members would go on using the former port. */}}
+{{- range $section, $port := dict "postgresql" ":5432" "restapi" ":8008" }}
+{{- $listen := dig $section "listen" "" $values.config | toString }}
+{{- if not (has (regexFind ":[0-9]+$" $listen) (list "" $port (regexFind ":[0-9]+$" (dig $section "listen" "" $old | toString)))) }}
+{{- fail (printf "the port in config.%s.listen of a release cannot change: let it end with %s" $section $port) }}
+{{- end }}
+{{- end }}
+{{- /* The hook checks a change of the value etcd3.hosts, and these settings would get around that. */}}
+{{- $overrides := get . "overrides.yml" | fromYaml }}
+{{- range list "host" "hosts" "url" "proxy" "srv" "srv_suffix" "hosts_file" }}
+{{- $fixed = append $fixed (list (printf "config.etcd3.%s" .) (dig "etcd3" . "" $overrides) (dig "etcd3" . "" $values.config)) }}
+{{- end }}
 {{- with $old.kubernetes }}
 {{- $fixed = append $fixed (list "labels.primary" (.leader_label_value | default "primary") $values.labels.primary) }}
 {{- end }}

@@ -15,7 +15,8 @@ apply` would start it at the wrong time.
 {{- $metadata := dict "name" $name "labels" $r.selector "annotations" $hook }}
 {{- $seconds := (.Values.hooks).timeoutSeconds | default 180 }}
 {{- $wanted := dict "name" $r.name "namespace" .Release.Namespace "replicas" .Values.replicas "config" .Values.config
-  "storage" .Values.storage.size "is_new" $r.isNew "has_pgbouncer" $r.hasPgbouncer "timeout_seconds" $seconds }}
+  "storage" .Values.storage.size "is_new" $r.isNew "has_pgbouncer" $r.hasPgbouncer "timeout_seconds" $seconds
+  "etcd_hosts" (.Values.etcd3.hosts | default list) }}
 {{- $logins := include "pgherd.logins" (list .Values $r) | fromJson }}
 {{- with $r.tlsSecret }}{{ $_ := set $logins "tls" . }}{{ end }}
 {{- /* The settings may name certificates in these volumes. */}}

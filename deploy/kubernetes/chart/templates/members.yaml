@@ -35,6 +35,10 @@ spec:
         {{- toYaml (merge (dict) $r.labels (.Values.podLabels | default dict)) | nindent 8 }}
       annotations:
         {{- toYaml (merge (dict) (.Values.annotations | default dict) (dict "kubectl.kubernetes.io/default-container" "pgherd")) | nindent 8 }}
+        {{- /* An agent reads this setting only at its start, so a change needs new pods. */}}
+        {{- with .Values.config.site }}
+        pgherd/site: {{ quote . }}
+        {{- end }}
     spec:
       serviceAccountName: {{ $r.name }}
       # At SIGTERM, a leader hands over to another member, so no `preStop` is necessary. Then PostgreSQL writes a

@@ -68,7 +68,8 @@ spec:
           {{- .Files.Get "pgbouncer.sh" | trim | nindent 10 }}
         - pgbouncer
         {{- range $role, $key := $roles }}
-        - {{ quote $role }}
+        {{- /* Kubernetes reads two dollar signs as one. */}}
+        - {{ replace "$" "$$" $role | quote }}
         - /etc/pgherd-secrets/{{ $key }}
         {{- end }}
         env:

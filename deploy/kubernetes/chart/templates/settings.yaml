@@ -148,7 +148,7 @@ data:
       pg_hba:
       {{- toYaml (ternary $socket.pg_hba (list "local all postgres peer") $hasSocket) | nindent 6 }}
       - host all all all scram-sha-256
-      - host replication replicator all scram-sha-256
+      - host replication {{ $replicator }} all scram-sha-256
   {{- if .Values.etcd3.hosts }}
   label-pod: |
     # Labels this pod with its role. Arguments: event, role, cluster. The agent ends this script at the next event, so

@@ -125,6 +125,8 @@ const WRONG_PARAMETERS: &[Mistake] = &[
     ("missing library", "config: {postgresql: {parameters: {shared_preload_libraries: absent}}}", "absent"),
     ("invalid parameter", "config: {postgresql: {parameters: {work_mem: plenty}}}", "work_mem"),
     ("unknown parameter", "config: {postgresql: {parameters: {wrok_mem: 9MB}}}", "wrok_mem"),
+    ("no rule for replication", "config: {postgresql: {pg_hba: [host all all all scram-sha-256]}}", "pg_hba.conf"),
+    ("other port", "config: {postgresql: {listen: '0.0.0.0:5433'}}", "port"),
 ];
 
 const WRONG_PODS: &[Mistake] = &[
@@ -266,5 +268,34 @@ fn the_next_upgrade_follows_an_interrupted_one() {
             let password = sh("kubectl get secret passwords -o 'go-template={{.data.new | base64decode}}'");
             sh(&format!("psql -X postgresql://new:{password}@shop.databases/app -c ''"));
         });
+    });
+}
+
+/// Starts two unrelated etcd servers. Each has two ports for clients: N1 and N2.
+const TWO_ETCDS: &str = "
+    for n in 3237 3247; do
+      etcd --data-dir etcd$n --listen-peer-urls http://127.0.0.1:${n}0 --advertise-client-urls http://10.77.0.1:${n}1 \
+        --listen-client-urls http://10.77.0.1:${n}1,http://10.77.0.1:${n}2 >etcd$n.log 2>&1 &
+    done";
+
+#[test]
+#[ignore = "release: needs nodes of Kubernetes"]
+fn no_upgrade_leads_a_pod_to_another_etcd() {
+    nodes::run(|| {
+        sh(TWO_ETCDS);
+        let (mut release, mut helm) = Release::install("etcd3: {hosts: ['10.77.0.1:32371']}\nseparateNodes: false");
+        let before = release.on_each(STATE);
+        for values in [
+            "etcd3: {hosts: ['10.77.0.1:32471']}",
+            "etcd3: {hosts: ['10.77.0.1:32371', '10.77.0.1:32471']}",
+            "config: {etcd3: {hosts: ['10.77.0.1:32471']}}",
+        ] {
+            helm.values.push(format!("{values}\nreplicas: 4"));
+            let refusal = try_sh(&helm.command("upgrade")).expect_err(values);
+            helm.values.pop();
+            assert!((refusal + &sh("kubectl logs job/shop-hook")).contains("etcd3.hosts"), "{values}");
+            assert!(try_sh("kubectl get pvc data-shop-3").is_err() && release.on_each(STATE) == before, "{values}");
+        }
+        release.step("another address", 0, |_| helm.upgrade("etcd3: {hosts: ['10.77.0.1:32372']}"));
     });
 }
