@@ -536,7 +536,7 @@ groups:
     for: 5m
     labels: {code: SITE_CUT_OFF}
     annotations:
-      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The standby site receives no WAL, or the sites hear each other only in one direction."
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The standby site receives no WAL, or the agents of two living sites do not reach each other."
       runbook: pgherdctl runbook link-down
       runbook_url: file:///usr/share/doc/pgherd/book/runbooks/link-down.html
   - alert: PgherdCondition

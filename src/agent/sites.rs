@@ -3,6 +3,7 @@
 //! A reason to write comes only from the answer to an own question, and counts from before the question: a message may
 //! have waited for any time, and only an answer shows that the other leader has heard this one.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -16,7 +17,8 @@ use lag::LagMeter;
 use pgherd_cluster::operations::refusal::{RefusalCode, RequestRefusal};
 use pgherd_cluster::sites::conditions::Sites;
 use pgherd_cluster::sites::contact::{
-    Closed, SiteContact, SiteMember, SiteMessage, SiteOrder, SiteOrderKind, SiteReport, SiteServer, SiteState,
+    Closed, LifeSign, SILENT_AFTER_MS, SiteContact, SiteMember, SiteMessage, SiteOrder, SiteOrderKind, SiteReport,
+    SiteServer, SiteState,
 };
 use pgherd_cluster::sites::{SiteAddresses, SiteRecord, SiteTerm};
 use pgherd_cluster::{InstanceState, Lsn, Member, MemberName, as_ms};
@@ -25,6 +27,10 @@ use pgherd_operations::sites::SiteHost;
 
 pub(super) mod exchange;
 mod lag;
+
+/// A member asks its leader each second, which looks at its server as often. A primary that was lost with its agent is
+/// older than this when that agent counts as silent.
+const RECENT_PRIMARY_MS: u64 = SILENT_AFTER_MS - 1_000;
 
 /// The answer to a site of which this one has no record. Earlier agents know only its text.
 fn disowned() -> RequestRefusal {
@@ -57,6 +63,10 @@ struct Known {
     heard: Option<(SiteMessage, Instant)>,
     /// The same time, or that of the first look, in seconds since the epoch; as of the last cycle before a silence.
     heard_wall: Option<(Option<Instant>, i64)>,
+    /// When each sign was last seen while the other leader was silent.
+    life_signs: BTreeMap<LifeSign, Instant>,
+    /// The end of the received WAL at the last look during that silence.
+    received: Option<Lsn>,
     /// The term that it has confirmed, and when it was asked.
     confirmed: Option<(u64, Instant)>,
     failure: Option<String>,
@@ -186,7 +196,13 @@ impl SiteLink {
             self.wake_loop.notify_one();
             self.has_news.notify_one();
         }
-        if !message.leads || message.site == known.record.here {
+        if message.site == known.record.here {
+            return Ok(());
+        }
+        if !message.leads {
+            if message.primary_ago_ms.is_some_and(|ms| ms < RECENT_PRIMARY_MS) {
+                known.note_life(LifeSign::Agent);
+            }
             return Ok(());
         }
         let before = known.heard.as_ref().map(|(message, _)| message);
@@ -301,9 +317,26 @@ impl Known {
             last_commit: monitor.replayed_timestamp.clone(),
         });
         self.own.server.iter().for_each(|server| self.lag.note(self.record.writes(), server.position, at));
+        let stream = instance.monitor.as_ref().filter(|monitor| monitor.is_streaming() && self.seeks_life());
+        let received = stream.map(|monitor| monitor.receive_lsn);
+        if std::mem::replace(&mut self.received, received).is_some_and(|before| received > Some(before)) {
+            self.note_life(LifeSign::Wal);
+        }
         // A primary that is too busy for the probe is one all the same.
         if instance.is_primary().unwrap_or(instance.accepts_connections && !instance.is_recovery_configured) {
             self.primary_at = self.primary_at.max(Some(at));
+        }
+    }
+
+    /// Whether this member could be ordered to write because it does not hear the other leader.
+    fn seeks_life(&self) -> bool {
+        let is_silent = self.heard.as_ref().is_none_or(|(_, at)| ago_ms(*at) >= SILENT_AFTER_MS);
+        is_silent && self.own.leads && !self.own.is_primary()
+    }
+
+    fn note_life(&mut self, sign: LifeSign) {
+        if self.seeks_life() {
+            self.life_signs.insert(sign, Instant::now());
         }
     }
 
@@ -317,6 +350,7 @@ impl Known {
             self.pause_ms = self.pause_ms.or(self.stopped_at.map(ago_ms));
         }
         (self.heard, self.is_disowned) = (Some((message, now)), false);
+        self.life_signs.clear();
     }
 
     fn last_leader(&self) -> &MemberName {
@@ -345,6 +379,7 @@ impl Known {
             latest: self.own.agreed.clone(),
             leader: self.heard.as_ref().map(|(message, at)| (message.clone(), ago_ms(*at))),
             silent_ms: self.elected_at.map_or(0, |elected| ago_ms(heard_at.map_or(elected, |at| at.max(elected)))),
+            life_signs: self.life_signs.iter().map(|(sign, at)| (*sign, ago_ms(*at))).collect(),
             confirmed_ago_ms: self
                 .confirmed
                 .filter(|(term, _)| *term == self.record.agreed.term)
@@ -373,6 +408,7 @@ impl Known {
             is_streaming: standby.is_some_and(SiteMessage::is_streaming),
             closed: self.closed,
             silent_since: self.heard_wall.filter(|_| present.is_none()).map(|(_, seconds)| seconds),
+            life_sign: contact.life_sign(),
             failure: self.failure.clone(),
             is_disowned: self.is_disowned && present.is_none(),
             lag_bytes,

@@ -66,7 +66,13 @@ pub fn refusal(state: &SiteState, site: &str, kind: SiteOrderKind, cluster: &str
              them returns. To give them up, add --force",
             own.member
         ),
-        SiteOrderKind::HandOver | SiteOrderKind::TakeOver { .. } => return None,
+        SiteOrderKind::TakeOver { at_once: false } => format!(
+            "{}. Let {} reach {}, or stop that site. Only if it accepts no writes, add --force",
+            contact.life_sign()?.text(other),
+            own.member,
+            record.other.members.get(&report.leader).map_or("its REST API", |addresses| &addresses.api_url)
+        ),
+        SiteOrderKind::HandOver | SiteOrderKind::TakeOver { at_once: true } => return None,
     })
 }
 

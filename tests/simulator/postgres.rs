@@ -411,7 +411,9 @@ impl Postgres for SimPostgres {
     async fn may_be_primary(&self, upstream: &Upstream, if_silent: bool) -> bool {
         // The host of a member has the member's name.
         let name = upstream.member.as_deref().or(upstream.host.as_deref());
-        let Some(index) = name.and_then(|name| self.servers.index(name)) else { return false };
+        let in_other_site = |name| Some(self.servers.remote() + self.servers.far.get()?.server_at(name)?);
+        let index = name.and_then(|name| self.servers.index(name).or_else(|| in_other_site(name)));
+        let Some(index) = index else { return false };
         let state = self.servers.state();
         let server = &state.servers[index];
         if server.is_frozen || !state.can_connect(self.index, index) {

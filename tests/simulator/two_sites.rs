@@ -172,6 +172,11 @@ impl Pair {
         (0..2).for_each(|site| self.cut_from(site, is_cut));
     }
 
+    /// Blocks the port of the REST API between the sites.
+    fn block_agents(&self) {
+        (0..2).for_each(|site| self.far(site).firewall.lock().agents = (0..self.sites[1 - site].len()).collect());
+    }
+
     fn power_off(&mut self, site: usize) {
         self.sites[site].log(format!("{} loses power", NAMES[site]));
         self.sites[site].members.iter_mut().for_each(crate::member::Member::power_off);

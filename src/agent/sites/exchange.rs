@@ -1,6 +1,8 @@
 //! Sends the messages: the leader to all members of the other site, and each other member to its own leader, to learn
-//! whether their site has a primary. Without a second site, the task sleeps.
+//! whether their site has a primary. A leader that misses the other one also asks that site's servers. Without a
+//! second site, the task sleeps.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,8 +11,10 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::{Known, SiteLink};
 use crate::ports::Ports;
-use pgherd_cluster::MemberName;
-use pgherd_cluster::sites::contact::{SILENT_AFTER_MS, SiteMessage};
+use pgherd_cluster::member::parse_conn_url;
+use pgherd_cluster::sites::SiteAddresses;
+use pgherd_cluster::sites::contact::{LifeSign, SILENT_AFTER_MS, SiteMessage};
+use pgherd_cluster::{MemberName, Upstream};
 use pgherd_io::spawn;
 use pgherd_postgres::Probe;
 
@@ -35,6 +39,14 @@ pub(crate) async fn run(link: Arc<SiteLink>, ports: Ports) {
             let asked_at = Instant::now();
             questions.push(AbortOnDropHandle::new(spawn::task(async move {
                 link.note_answer(&member, message.leads, asked_at, peers.exchange_with_site(&api_url, &message).await);
+            })));
+        }
+        for server in link.with(|known| known.servers_in_doubt()).into_iter().flatten() {
+            let (link, postgres) = (Arc::clone(&link), Arc::clone(&ports.postgres));
+            questions.push(AbortOnDropHandle::new(spawn::task(async move {
+                if postgres.may_be_primary(&server, false).await {
+                    link.with(|known| known.note_life(LifeSign::Server));
+                }
             })));
         }
     }
@@ -70,10 +82,26 @@ impl Known {
         self.own.leads && self.heard.as_ref().is_some_and(hands_over)
     }
 
-    fn recipients(&self) -> Vec<(MemberName, String)> {
+    fn other_members(&self) -> BTreeMap<MemberName, SiteAddresses> {
         let mut members = self.record.other.members.clone();
         let heard = self.heard.iter().flat_map(|(message, _)| &message.members);
         members.extend(heard.map(|member| (member.name.clone(), member.addresses.clone())));
+        members
+    }
+
+    /// The other site's servers while its leader is silent. Only the port of the REST API may be blocked.
+    fn servers_in_doubt(&self) -> Vec<Upstream> {
+        if !self.seeks_life() {
+            return Vec::new();
+        }
+        let addresses = self.other_members().into_values().filter_map(|it| parse_conn_url(&it.conn_url));
+        let server =
+            |(host, port, database)| Upstream { host: Some(host), port: Some(port), database, ..Upstream::default() };
+        addresses.map(server).collect()
+    }
+
+    fn recipients(&self) -> Vec<(MemberName, String)> {
+        let mut members = self.other_members();
         // A primary without the leader key must learn of a later term, too.
         let asks_other_site = self.own.leads || self.own.is_primary();
         members.retain(|name, _| asks_other_site && (!self.is_hurried() || name == self.last_leader()));

@@ -39,7 +39,7 @@ kinds! {
     STANDBY_SITE_SILENT = NOTICE;
     /// The WAL for the standby site was given up, to keep the leader's disk from filling.
     SITE_WAL_GIVEN_UP = NOTICE;
-    /// The standby site receives no WAL, or the sites hear each other only in one direction.
+    /// The standby site receives no WAL, or the agents of two living sites do not reach each other.
     SITE_CUT_OFF = NOTICE.may_pass();
     /// The standby site is more than a minute behind.
     SITE_BEHIND = NOTICE.see(Runbook::ReplicaBehind);
@@ -63,13 +63,20 @@ pub(super) fn find(facts: &Facts<'_>, found: &mut Found) {
         let force = (closed == Closed::LacksWal).then_some("--force");
         let open = facts.target().ctl("failover", &Vec::from_iter(["--site", here].into_iter().chain(force)));
         let condition = found.raise(SITE_CLOSED, closed.text(here, other)).detail(report.failure.clone());
-        condition.next(open.lead(format!("only if site {other} accepts no writes")));
+        condition.next(match report.life_sign {
+            Some(_) => reach_agent(report),
+            None => open.lead(format!("only if site {other} accepts no writes")),
+        });
         condition.member = facts.leader().map(str::to_owned);
     }
     if let Some((kind, text, step)) = trouble(facts, report) {
         let closed = report.closed.map(|_| Runbook::DataCentreReturns);
         found.raise(kind, text).next(step).see(closed);
     }
+}
+
+fn reach_agent(report: &SiteReport) -> Step {
+    Step::say(format!("open the port of the REST API between the sites, or start the agent of {}", report.leader))
 }
 
 /// The most urgent trouble. The others would be its consequences.
@@ -86,6 +93,8 @@ fn trouble(facts: &Facts<'_>, report: &SiteReport) -> Option<(&'static Kind, Str
             false => Runbook::DataCentreReturns.step(),
         };
         (SITE_DISOWNED, format!("site {other} has removed site {here}, and may accept writes"), step)
+    } else if let Some(sign) = report.life_sign {
+        (SITE_CUT_OFF, sign.text(other) + &failure, reach_agent(report))
     } else if report.closed.is_some() {
         no_primary()
     } else if report.is_wal_given_up {

@@ -66,11 +66,12 @@ impl Sites<'_> {
         self.record.writes() && !self.is_outdated() && has_reason
     }
 
-    /// How much longer the writer must be silent before a takeover. Even one `at_once` does not begin beside a primary
-    /// that is heard.
+    /// How much longer the writer must be silent on all channels before a takeover. Even one `at_once` does not begin
+    /// beside a primary whose agent is heard.
     pub fn missing_silence_ms(self, at_once: bool) -> u64 {
         if !at_once {
-            return self.ttl_ms().saturating_mul(3).saturating_sub(self.contact.silent_ms);
+            let silent_ms = self.contact.life_signs.values().copied().fold(self.contact.silent_ms, u64::min);
+            return self.ttl_ms().saturating_mul(3).saturating_sub(silent_ms);
         }
         let has_primary = self.contact.leader.as_ref().is_none_or(|(message, _)| message.is_primary());
         if has_primary { SILENT_AFTER_MS.saturating_sub(self.contact.silent_ms) } else { 0 }

@@ -1,5 +1,7 @@
 //! What the agents of two sites tell each other, and what an agent makes of it for its rules and for operators.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use super::{OtherSite, SiteAddresses, SiteRecord, SiteTerm};
@@ -109,6 +111,9 @@ pub struct SiteContact {
     pub leader: Option<(SiteMessage, u64)>,
     /// The time since that message, or since the election of this member if that is shorter.
     pub silent_ms: u64,
+    /// The signs of life of the other site while its leader was silent, and how long ago each was last seen.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub life_signs: BTreeMap<LifeSign, u64>,
     /// How long ago this leader asked, if the other one has answered with the term of the record.
     pub confirmed_ago_ms: Option<u64>,
     /// How long ago this site had a primary.
@@ -121,6 +126,36 @@ impl SiteContact {
     /// The last message of the other site's leader, unless that is silent.
     pub fn present_leader(&self) -> Option<&SiteMessage> {
         self.leader.as_ref().filter(|(_, ago_ms)| *ago_ms < SILENT_AFTER_MS).map(|(message, _)| message)
+    }
+
+    /// What shows at present that the other site may accept writes, although its leader is silent.
+    pub fn life_sign(&self) -> Option<LifeSign> {
+        let present = self.life_signs.iter().find(|(_, ago_ms)| **ago_ms < SILENT_AFTER_MS);
+        present.map(|(sign, _)| *sign).filter(|_| self.present_leader().is_none())
+    }
+}
+
+/// A channel on which the other site shows that it may accept writes. The steadiest ones come first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum LifeSign {
+    /// An agent there that does not lead knows of a primary.
+    Agent,
+    /// A server there answers at its port, and is not known to be a standby.
+    Server,
+    /// New WAL arrives.
+    Wal,
+}
+
+impl LifeSign {
+    /// A sentence about the site `other`, without a full stop.
+    pub fn text(self, other: &str) -> String {
+        let sign = match self {
+            Self::Agent => "one of its agents knows of a primary",
+            Self::Server => "a server there answers that may be a primary",
+            Self::Wal => "its WAL arrives",
+        };
+        format!("site {other} is alive, although its leader's agent is not heard: {sign}")
     }
 }
 
@@ -183,6 +218,9 @@ pub struct SiteReport {
     pub closed: Option<Closed>,
     /// When this agent last heard the other leader, or was started, in seconds since the epoch. `None`: it hears it.
     pub silent_since: Option<i64>,
+    /// See [`SiteContact::life_sign`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub life_sign: Option<LifeSign>,
     /// Why the last request to that leader has failed.
     pub failure: Option<String>,
     /// The other site answers that it has no record of this one.

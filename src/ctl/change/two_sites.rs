@@ -305,6 +305,7 @@ impl<'a> WriterCommand<'a> {
             ),
             None => format!("Site {other} has a DCS of its own. It answers, and has no primary."),
         }];
+        lines.extend(contact.life_sign().map(|sign| format!("But {}.", sign.text(other))));
         if record.writes() {
             lines.push(format!(
                 "This opens site {here} with the data that it has. If {other} has taken over, both sites will accept \

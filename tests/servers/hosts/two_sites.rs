@@ -10,6 +10,8 @@ mod upkeep;
 
 use std::time::Instant;
 
+use super::lab::text;
+use crate::support::network;
 use fixture::{EAST, WEST, with_sites};
 
 /// The repairs of runbooks that these tests follow.
@@ -56,6 +58,22 @@ fn the_runbooks_lead_through_a_cut_link_a_lost_site_and_its_return() {
         sites.follow(EAST, "data-centre-returns", "Proof", "CREATE TABLE");
         let operations = sites.succeeds(EAST, &["op", "list"]);
         assert!(operations.contains("switchover --site"), "{operations}");
+        sites.assert_all_rows();
+    });
+}
+
+#[test]
+fn a_site_whose_agents_are_not_heard_is_not_taken_over_while_it_lives() {
+    with_sites(1, false, |sites| {
+        let [east, west] = [EAST, WEST].map(|site| sites.host(site));
+        network::close_port(east, 8008, west);
+        network::close_port(west, 8008, east);
+        sites.wait_for_text(WEST, &["list"], "site east is alive");
+        let refused = sites.lab.ctl(west, &["failover", "--site", "west", "--yes"]);
+        assert!(!refused.status.success() && text(&refused).contains(":8008"), "{}", text(&refused));
+        [east, west].into_iter().for_each(network::restore);
+        sites.settle();
+        assert_eq!(sites.writing_site(), EAST);
         sites.assert_all_rows();
     });
 }

@@ -82,7 +82,8 @@ impl Pair {
     pub(super) fn check(&mut self) -> Result<(), &'static str> {
         let primaries = self.sites.each_ref().map(Simulation::writable);
         let now = Instant::now();
-        let is_linked = self.sites[0].servers.state().can_connect(0, self.sites[0].servers.remote());
+        let is_linked = self.sites[0].servers.state().can_connect(0, self.sites[0].servers.remote())
+            && self.far(0).firewall.lock().agents.is_empty();
         let is_awake = |site: usize| primaries[site].is_some_and(|it| self.sites[site].members[it].is_awake());
         if !(is_linked && is_awake(0) && is_awake(1)) {
             self.checks.apart_at = now;

@@ -29,8 +29,17 @@ pub(crate) struct FarSite {
     processes: [Processes; 2],
     pub(crate) fault: Option<SiteFault>,
     pub(super) disks: Mutex<Disks>,
+    pub(super) firewall: Mutex<Firewall>,
     /// The next write of a term after this one gets no answer, and reaches this site's store so much later.
     pub(super) late_decision: Mutex<Option<(u64, Duration)>>,
+}
+
+/// The new connections to the other site that get no answer. A stream of WAL goes on.
+#[derive(Default)]
+pub(super) struct Firewall {
+    /// The members whose REST API is blocked.
+    pub(super) agents: Vec<usize>,
+    pub(super) blocks_servers: bool,
 }
 
 /// What the members of this site keep before a rewind.
@@ -53,6 +62,7 @@ pub(super) fn connect(sites: &[Simulation; 2], fault: Option<SiteFault>) {
             processes: [own, other].map(|site| Arc::clone(&site.members[0].processes)),
             fault,
             disks: Mutex::default(),
+            firewall: Mutex::default(),
             late_decision: Mutex::default(),
         });
     }
@@ -79,6 +89,11 @@ impl FarSite {
         self.names.iter().position(|name| *name == *host)
     }
 
+    /// The member whose server gets a new connection to this host.
+    pub(crate) fn server_at(&self, host: &str) -> Option<usize> {
+        self.index(host).filter(|_| !self.firewall.lock().blocks_servers)
+    }
+
     /// `POST /site` to a member of either site. The answer may get lost although the message has arrived.
     pub(crate) async fn send(
         &self,
@@ -96,7 +111,7 @@ impl FarSite {
             let most = servers.state().delay_ms;
             let delay = servers.state().rng.below(most + 1) + ONE_WAY_MS * site as u64;
             sleep(Duration::from_millis(delay)).await;
-            if servers.state().cut[from][to] {
+            if servers.state().cut[from][to] || (site == 1 && self.firewall.lock().agents.contains(&member)) {
                 std::future::pending::<()>().await;
             }
         };

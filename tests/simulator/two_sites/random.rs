@@ -5,6 +5,7 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::time::Instant;
 
+use super::link::Firewall;
 use super::{Pair, PairResult, TTL};
 use crate::seeds::{chosen, in_paused_time};
 use crate::servers::PendingKill;
@@ -30,6 +31,7 @@ impl Pair {
             (state.delay_ms, state.loss_percent) = (2, 0);
             drop(state);
             self.far(site).disks.lock().lack_room = false;
+            *self.far(site).firewall.lock() = Firewall::default();
             self.power_on(site);
         }
         let began = Instant::now();
@@ -44,7 +46,7 @@ impl Pair {
     }
 
     fn random_fault(&mut self, rng: &mut SeededRng) {
-        let (site, kind) = (rng.index(2), rng.below(13));
+        let (site, kind) = (rng.index(2), rng.below(14));
         let term = self.record(site).agreed.term;
         let sim = &mut self.sites[site];
         let member = sim.leader().filter(|_| rng.percent(80)).unwrap_or_else(|| rng.index(sim.len()));
@@ -64,6 +66,7 @@ impl Pair {
             8 => self.cut_from(site, true),
             9 => self.cut(true),
             10 => self.power_off(site),
+            11 => self.block_agents(),
             _ => {
                 let (steps_before, with_machine, restart_after) = (rng.index(5), rng.one_in(2), up_to(rng, 2 * TTL));
                 let kill = PendingKill { steps_before, with_machine, restart_after, has_begun: false };

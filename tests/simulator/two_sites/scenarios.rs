@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use pgherd::cluster::operations::running::RunResult;
+use pgherd::cluster::sites::contact::LifeSign;
 use serde_json::json;
 
 use super::faults::SiteFault;
 use super::invariants::{DECIDED_EARLY, GOES_ON, HAS_NOT_ASKED, LOSES_ROWS, NOT_KEPT, SAME_TIMELINE, TWO_WRITERS};
-use super::{Ordered, Pair, PairResult, TTL};
+use super::{NAMES, Ordered, Pair, PairResult, TTL};
 use crate::seeds::in_paused_time;
 use crate::servers::PendingKill;
 use crate::simulation::CONFIG;
@@ -41,6 +42,22 @@ impl Pair {
     async fn taken_over(&mut self, site: usize) -> PairResult {
         let ordered = self.take_over(site, false);
         self.expect(&ordered, RunResult::Done).await
+    }
+
+    /// Leaves one channel on which `site` can notice the other one, and orders it to write.
+    async fn refuses_beside(&mut self, site: usize, sign: LifeSign) -> PairResult {
+        self.block_agents();
+        if sign == LifeSign::Agent {
+            self.far(site).firewall.lock().agents = Vec::from_iter(self.sites[1 - site].leader());
+        }
+        self.far(site).firewall.lock().blocks_servers = sign != LifeSign::Server;
+        self.sites[site].servers.state().receives_no_wal.fill(sign != LifeSign::Wal);
+        self.cut(false);
+        self.run_for(4 * TTL).await?;
+        let ordered = self.take_over(site, false);
+        let outcome = format!("{:?}", self.outcome(&ordered).await?);
+        let is_refused = outcome.contains(&sign.text(NAMES[1 - site])) && !self.writes(site) && self.writes(1 - site);
+        if is_refused { Ok(()) } else { Err(self.failure(&format!("{sign:?}: {outcome}"))) }
     }
 
     fn lose_leader(&mut self, site: usize) {
@@ -315,4 +332,23 @@ fn a_site_keeps_a_leader_when_two_of_its_three_members_stop() {
         };
         play(story, &[]);
     }
+}
+
+#[test]
+fn each_sign_of_life_forbids_a_takeover() {
+    for sign in [LifeSign::Agent, LifeSign::Server, LifeSign::Wal] {
+        play(async |pair: &mut Pair| pair.refuses_beside(1, sign).await, &[]);
+    }
+}
+
+#[test]
+fn a_closed_site_is_not_opened_beside_a_primary_that_it_reaches() {
+    let story = async |pair: &mut Pair| {
+        pair.power_off(0);
+        pair.taken_over(1).await?;
+        pair.block_agents();
+        pair.power_on(0);
+        pair.refuses_beside(0, LifeSign::Server).await
+    };
+    play(story, &[]);
 }
