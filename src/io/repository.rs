@@ -226,7 +226,9 @@ fn connect(bucket: &Bucket, prefix: Path) -> Result<Store, String> {
         .with_request_payer(bucket.requester_pays)
         .with_http_connector(StoreConnector(tls_of(bucket).map_err(|error| error.to_string())?))
         .with_retry(RetryConfig { max_retries: 2, retry_timeout: LIMIT, ..RetryConfig::default() });
-    builder = bucket.kms_key_id.iter().fold(builder, AmazonS3Builder::with_sse_kms_encryption);
+    if let Some(key_id) = &bucket.kms_key_id {
+        builder = builder.with_sse_kms_encryption(key_id);
+    }
     // Only without keys does the client ask the machine's metadata service.
     if let Some((id, secret, token)) = &bucket.keys {
         builder = builder.with_access_key_id(id.reveal()).with_secret_access_key(secret.reveal());

@@ -37,7 +37,9 @@ impl Convergence<'_> {
             let view = self.members.view().await?;
             let reports = self.reports(&view).await;
             // Until an agent has applied its settings, it reports the mistakes of the earlier ones.
-            let is_applying = |it: &&Member| matches!(reports.get(&it.name), Some(Ok(report)) if report.health.is_applying(&view, it));
+            let is_applying = |member: &&Member| {
+                reports.get(&member.name).into_iter().flatten().any(|it| it.health.is_applying(&view, member))
+            };
             if let Some(member) = view.members.iter().find(is_applying) {
                 return Ok(Seen::NotYet(format!("{} applies its settings", member.name)));
             }

@@ -23,7 +23,9 @@ pub(crate) async fn wait(session: &ClusterSession<'_>) -> Result<(), CtlError> {
     let look = async || {
         let view = session.load_known().await?;
         let reports = server_health::ask(session.context(), &view).await?;
-        let is_applying = |member: &&Member| matches!(reports.get(&member.name), Some(Ok(report)) if report.health.is_applying(&view, member));
+        let is_applying = |member: &&Member| {
+            reports.get(&member.name).into_iter().flatten().any(|it| it.health.is_applying(&view, member))
+        };
         let names = Vec::from_iter(view.members.iter().filter(is_applying).map(|member| member.name.clone()));
         if names.is_empty() {
             return Ok(Look::Done(()));
