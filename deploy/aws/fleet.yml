@@ -37,6 +37,17 @@ Parameters:
     Type: Number
     Default: 100
     MinValue: 20
+  VolumeThroughput:
+    Description: Its throughput in MiB/s. An update rolls back if a machine needs over an hour to copy the data
+    Type: Number
+    Default: 250
+    MinValue: 125
+    MaxValue: 750
+  ExistingBucket:
+    Description: The bucket of an earlier stack, to recover its cluster. If this is empty, the stack creates a bucket
+    Type: String
+    Default: ""
+    AllowedPattern: "[a-z0-9.-]*"
   InstanceType:
     Type: String
     Default: m7i.large
@@ -56,9 +67,13 @@ Parameters:
     Type: String
     AllowedPattern: "[a-z0-9.-]+"
 
+Conditions:
+  CreatesBucket: {"Fn::Equals": [{Ref: ExistingBucket}, ""]}
+
 Resources:
   Backups:
     Type: AWS::S3::Bucket
+    Condition: CreatesBucket
     DeletionPolicy: Retain
     UpdateReplacePolicy: Retain
     Properties:
@@ -84,10 +99,16 @@ Resources:
             Statement:
               - Effect: Allow
                 Action: s3:ListBucket
-                Resource: {"Fn::GetAtt": [Backups, Arn]}
+                Resource:
+                  Fn::Sub:
+                    - arn:${AWS::Partition}:s3:::${Bucket}
+                    - Bucket: {"Fn::If": [CreatesBucket, {Ref: Backups}, {Ref: ExistingBucket}]}
               - Effect: Allow
                 Action: ["s3:GetObject", "s3:PutObject", "s3:DeleteObject", "s3:AbortMultipartUpload"]
-                Resource: {"Fn::Sub": "${Backups.Arn}/*"}
+                Resource:
+                  Fn::Sub:
+                    - arn:${AWS::Partition}:s3:::${Bucket}/*
+                    - Bucket: {"Fn::If": [CreatesBucket, {Ref: Backups}, {Ref: ExistingBucket}]}
               - Effect: Allow
                 Action: cloudwatch:PutMetricData
                 Resource: "*"
@@ -95,6 +116,14 @@ Resources:
               - Effect: Allow
                 Action: cloudformation:SignalResource
                 Resource: {Ref: "AWS::StackId"}
+              - Effect: Allow
+                Action: ["autoscaling:DescribeAutoScalingInstances", "elasticloadbalancing:DescribeTargetHealth"]
+                Resource: "*"
+              - Effect: Allow
+                Action: autoscaling:SetInstanceHealth
+                Resource: "*"
+                Condition:
+                  StringEquals: {"autoscaling:ResourceTag/aws:cloudformation:stack-id": {Ref: "AWS::StackId"}}
 
   Profile:
     Type: AWS::IAM::InstanceProfile
@@ -137,7 +166,7 @@ Resources:
         MetadataOptions: {HttpTokens: required}
         BlockDeviceMappings:
           - DeviceName: {Ref: RootDevice}
-            Ebs: {VolumeType: gp3, VolumeSize: {Ref: VolumeSize}, Encrypted: true}
+            Ebs: {VolumeType: gp3, VolumeSize: {Ref: VolumeSize}, Throughput: {Ref: VolumeThroughput}, Encrypted: true}
         UserData:
           Fn::Base64:
             Fn::Sub:
@@ -155,6 +184,11 @@ Resources:
                       backup:
                         engine: pgbackrest
                         repository: ${Repository}
+                      bootstrap:
+                        dcs:
+                          postgresql:
+                            # The load balancers drop a connection after 350 idle seconds.
+                            parameters: {tcp_keepalives_idle: 120}
                   - path: /etc/pgherd/fleet.key
                     owner: root:root
                     permissions: "0600"
@@ -165,29 +199,59 @@ Resources:
                     permissions: "0755"
                     content: |
                       #!/bin/sh
-                      # Lets a rolling update go on when this machine is ready, and sends the load of a replica.
+                      # Connects this machine's member with its Auto Scaling Group.
                       export AWS_DEFAULT_REGION='${AWS::Region}'
+                      machine=$(cat /var/lib/cloud/data/instance-id)
                       ask() { curl --fail --silent --insecure --noproxy '*' --max-time 10 "https://127.0.0.1:8008/$1"; }
-                      until ask readiness; do sleep 5; done
-                      # Outside of an update, this is refused.
-                      aws cloudformation signal-resource --stack-name '${AWS::StackName}' --logical-resource-id Machines \
-                        --unique-id "$(cat /var/lib/cloud/data/instance-id)" --status SUCCESS
-                      while :; do
-                        value=$(ask metrics | awk '/^patroni_replica[{]/ { replica = $2 } /^pgherd_read_load[{]/ && replica { print $2 }')
-                        [ -z "$value" ] || aws cloudwatch put-metric-data --namespace pgherd --metric-name pgherd_read_load \
-                          --dimensions 'Stack=${AWS::StackName}' --value "$value"
-                        sleep 20
-                      done
+
+                      # Lets a rolling update go on. Outside of an update, all attempts are refused.
+                      signal_readiness() {
+                        until ask readiness; do sleep 5; done
+                        for _ in $(seq 20); do
+                          aws cloudformation signal-resource --stack-name '${AWS::StackName}' --logical-resource-id Machines \
+                            --unique-id "$machine" --status SUCCESS && return
+                          sleep 30
+                        done
+                      }
+                      send_load() {
+                        while :; do
+                          value=$(ask metrics | awk '/^patroni_replica[{]/ { replica = $2 } /^pgherd_read_load[{]/ && replica { print $2 }')
+                          [ -z "$value" ] || aws cloudwatch put-metric-data --namespace pgherd --metric-name pgherd_read_load \
+                            --dimensions 'Stack=${AWS::StackName}' --value "$value"
+                          sleep 20
+                        done
+                      }
+                      other_leader() {
+                        aws elbv2 describe-target-health --target-group-arn '${LeaderTargets}' --output text \
+                          --query "TargetHealthDescriptions[?TargetHealth.State=='healthy' && Target.Id!='$machine'].Target.Id"
+                      }
+                      # Asks for a replacement after ten silent minutes. Without another leader, this disk may have the only copy.
+                      watch_liveness() {
+                        failures=0
+                        while sleep 20; do
+                          if ask liveness >/dev/null; then failures=0; else failures=$((failures + 1)); fi
+                          if [ "$failures" -ge 30 ] && [ -n "$(other_leader)" ]; then
+                            aws autoscaling set-instance-health --instance-id "$machine" --health-status Unhealthy
+                          fi
+                        done
+                      }
+
+                      signal_readiness &
+                      send_load &
+                      watch_liveness &
+                      # The group takes a machine out of the load balancers before it ends it, so a leader must hand over at once.
+                      until aws autoscaling describe-auto-scaling-instances --instance-ids "$machine" --output text \
+                        --query 'AutoScalingInstances[].LifecycleState' | grep -q ^Terminating; do sleep 10; done
+                      systemctl poweroff
                   - path: /etc/systemd/system/pgherd-aws.service
                     owner: root:root
                     permissions: "0644"
                     content: |
                       [Unit]
-                      Description=Readiness and load of this machine for AWS (pgherd)
+                      Description=Health, load and end of this machine for AWS (pgherd)
 
                       [Service]
                       ExecStart=/usr/local/bin/pgherd-aws
-                      User=nobody
                       Restart=always
 
                       [Install]
@@ -195,9 +259,11 @@ Resources:
                 runcmd:
                   - systemctl enable --now pgherd-up pgherd-aws
               - Repository:
-                  Fn::Sub: >-
-                    {type: s3, bucket: ${Backups}, path: /${Cluster}, region: ${AWS::Region},
-                    endpoint: s3.${AWS::Region}.${AWS::URLSuffix}, key_type: auto}
+                  Fn::Sub:
+                    - >-
+                      {type: s3, bucket: ${Bucket}, path: /${Cluster}, region: ${AWS::Region},
+                      endpoint: s3.${AWS::Region}.${AWS::URLSuffix}, key_type: auto}
+                    - Bucket: {"Fn::If": [CreatesBucket, {Ref: Backups}, {Ref: ExistingBucket}]}
 
   Machines:
     Type: AWS::AutoScaling::AutoScalingGroup
@@ -220,6 +286,12 @@ Resources:
       TargetGroupARNs: [{Ref: LeaderTargets}, {Ref: ReplicaTargets}]
       # With ELB, the group would end every machine: each one fails the check of one load balancer.
       HealthCheckType: EC2
+      # The time for a shutdown, in which a leader hands over and the machine gives its etcd server up.
+      LifecycleHookSpecificationList:
+        - LifecycleHookName: shutdown
+          LifecycleTransition: autoscaling:EC2_INSTANCE_TERMINATING
+          HeartbeatTimeout: 180
+          DefaultResult: CONTINUE
       TerminationPolicies: [OldestLaunchTemplate, NewestInstance]
       Tags:
         - {Key: Name, Value: {Ref: Cluster}, PropagateAtLaunch: true}
@@ -267,7 +339,6 @@ Resources:
       Threshold: 0.3
       AlarmActions: [{Ref: RemoveReader}]
 
-  # No delay at a deregistration: a leader hands over only when its machine shuts down.
   LeaderBalancer:
     Type: AWS::ElasticLoadBalancingV2::LoadBalancer
     Properties:
@@ -293,7 +364,8 @@ Resources:
       UnhealthyThresholdCount: 2
       Matcher: {HttpCode: "200"}
       TargetGroupAttributes:
-        - {Key: deregistration_delay.timeout_seconds, Value: "0"}
+        # Open connections go on until the leader has handed over.
+        - {Key: deregistration_delay.timeout_seconds, Value: "30"}
 
   LeaderListener:
     Type: AWS::ElasticLoadBalancingV2::Listener
@@ -367,4 +439,4 @@ Outputs:
     Value: {Ref: ReplicaName}
   Bucket:
     Description: The backups and the fleet's record. It outlives the stack
-    Value: {Ref: Backups}
+    Value: {"Fn::If": [CreatesBucket, {Ref: Backups}, {Ref: ExistingBucket}]}

@@ -33,12 +33,13 @@ fn user_data_of_template(key: &str, repository: Option<&str>) -> String {
         &template["Resources"]["Machine"]["Properties"]["LaunchTemplateData"]["UserData"]["Fn::Base64"]["Fn::Sub"];
     let default = |name: &str| merge::text(&template["Parameters"][name]["Default"]);
     let values = [
-        ("Repository", repository.or(sub[1]["Repository"]["Fn::Sub"].as_str()).unwrap()),
+        ("Repository", repository.or(sub[1]["Repository"]["Fn::Sub"][0].as_str()).unwrap()),
         ("Cluster", &default("Cluster")),
         ("Size", &default("Size")),
         ("RecoverAfter", &default("RecoverAfter")),
         ("FleetKey", key),
-        ("Backups", "bucket"),
+        ("Bucket", "bucket"),
+        ("LeaderTargets", "leaders"),
         ("AWS::Region", "region-1"),
         ("AWS::URLSuffix", "example.com"),
         ("AWS::StackName", "stack"),
@@ -56,6 +57,40 @@ fn the_template_has_a_usable_file_and_script() {
     let config = FleetConfig::build(FLEET_FILE, content(0), &mut |_| Ok(None)).unwrap();
     assert_eq!((config.repository.to_string().as_str(), config.mistakes()), ("s3://bucket/demo", None));
     network::shell(&format!("printf %s {} | shellcheck - >&2", shell_quote(content(2))));
+}
+
+/// Stand-ins for the programs that the template's script calls. Each notes its call, and time passes 2,000 times faster.
+/// The group ends the machine after 60 requests for its liveness.
+const STAND_INS: &str = r#"
+    cat() { echo i-7; }
+    sleep() { command sleep "$(($1 * 5))e-4"; }
+    count() { grep -c "$1" calls; }
+    curl() { echo "curl $*" >>calls; case "$*" in *liveness) [ "$AGENT" = lives ] ;; esac; }
+    systemctl() { echo "systemctl $*" >>calls; kill $(jobs -p) 2>/dev/null; wait; }
+    aws() {
+      echo "aws $*" >>calls
+      case $2 in
+        signal-resource) [ "$(count signal-resource)" -ge 3 ] ;;
+        describe-target-health) echo "$LEADER" ;;
+        describe-auto-scaling-instances) [ "$(count liveness)" -lt 60 ] && echo InService || echo Terminating:Wait ;;
+      esac
+    }
+"#;
+
+#[test]
+fn the_template_has_a_script_that_serves_the_group() {
+    let document = yaml::read(&user_data_of_template(&"1".repeat(64), None)).unwrap();
+    let script = format!("{STAND_INS}{}", document["write_files"][2]["content"].as_str().unwrap());
+    for (agent, leader, is_replaced) in [("lives", "i-8", false), ("dead", "", false), ("dead", "i-8", true)] {
+        let dir = tempfile::tempdir().unwrap();
+        let (place, script) = (dir.path().display(), shell_quote(&script));
+        network::shell(&format!("cd {place}; touch calls; AGENT={agent} LEADER={leader} timeout 60 bash -c {script}"));
+        let calls = std::fs::read_to_string(dir.path().join("calls")).unwrap();
+        let (before, after) = calls.split_once("set-instance-health --instance-id i-7").unwrap_or((&calls, ""));
+        assert_eq!(!after.is_empty(), is_replaced, "{agent}, {leader}: {calls}");
+        assert!(before.matches("liveness").count() >= 30 && calls.matches("signal-resource").count() == 3, "{calls}");
+        assert_eq!(calls.matches("systemctl poweroff").count(), 1, "{calls}");
+    }
 }
 
 /// An image for AWS, on which `aws` only notes its arguments.
