@@ -24,6 +24,10 @@ pub use handover::{ShutdownStep, at_shutdown, keeps_server};
 pub use reason::WaitReason;
 pub use silence::Silences;
 
+/// After so many generations in a row without a leader, the next one needs the owner's order. Each attempt sets data
+/// aside, and may go back further than the one before.
+const MAX_FAILED_GENERATIONS: u64 = 3;
+
 /// All that a decision may read.
 #[derive(Clone, Copy, Debug)]
 pub struct FleetSight<'a> {
@@ -380,10 +384,12 @@ impl<'a> Rules<'a> {
             return Err(if is_founded { WaitReason::Election } else { WaitReason::Founder(last.founder.clone()) });
         }
         let (machines, limit) = (self.present().count(), policy.recover_after);
+        let failed = self.record.state.as_ref().map_or(0, |state| last.number.saturating_sub(state.generation));
         let limit = match limit {
             _ if is_ordered => policy.patience(),
             None => return Err(WaitReason::Order),
             Some(_) if self.record.is_paused() => return Err(WaitReason::Paused),
+            Some(_) if failed >= MAX_FAILED_GENERATIONS => return Err(WaitReason::FailedRecoveries(failed)),
             Some(limit) if lost_for >= limit && 2 * machines <= policy.size => {
                 return Err(WaitReason::Machines(machines));
             }
@@ -493,6 +499,33 @@ mod tests {
             let sight =
                 FleetSight { policy: &POLICY, name: "new", report, own, record: Ok(&record), silences: &silences };
             assert_eq!(decide(&sight), expected, "{answering}");
+        }
+    }
+
+    #[test]
+    fn recoveries_that_keep_failing_need_an_order() {
+        let policy = &FleetPolicy { size: 1, recover_after: Some(Duration::from_secs(60)), ..POLICY };
+        for (number, is_ordered, is_claimed) in [(2, false, true), (3, false, true), (4, false, false), (4, true, true)]
+        {
+            let mut record = FleetRecord {
+                generation: Some(Generation { number, founder: "lost".to_owned(), origin: DataOrigin::Backups }),
+                state: Some(FleetState { generation: 1, ..FleetState::default() }),
+                hosts: [("lost".to_owned(), HostReport::in_place_of_host("a:8008", number, policy.beat(), 0))].into(),
+                has_backup: true,
+                ..FleetRecord::default()
+            };
+            let mut silences = Silences::default();
+            for counter in 0..3 {
+                record.order = is_ordered.then_some(counter);
+                silences.observe(&record, &BTreeSet::new(), policy.forget_after);
+            }
+            let (report, own) = (&HostReport::default(), &OwnFacts::default());
+            let step =
+                decide(&FleetSight { policy, name: "new", report, own, record: Ok(&record), silences: &silences });
+            let claim = Generation { number: number + 1, founder: "new".to_owned(), origin: DataOrigin::Backups };
+            let expected =
+                if is_claimed { FleetStep::Claim(claim) } else { FleetStep::Wait(WaitReason::FailedRecoveries(3)) };
+            assert_eq!(step, expected, "generation {number}, ordered: {is_ordered}");
         }
     }
 

@@ -27,7 +27,9 @@ const PUBLISH_WITHIN_MS: u64 = 100;
 pub(super) fn order(cx: &mut Context<'_>) -> Option<Reason> {
     let view = cx.view()?;
     view.config_document()?;
-    if !cx.has_lock() {
+    if cx.has_lock() {
+        cx.memory.slots.copy_restarts.clear();
+    } else {
         // A new leader measures the absence of members from its own start.
         cx.memory.slots.last_seen_ms.clear();
     }

@@ -1,6 +1,8 @@
 //! The first part of a decision: everything that changed since the last one updates the memory.
 
-use pgherd_cluster::{Callback, DataDir, Divergence, RewindOutcome, Role, StartOutcome, StopProgress, as_ms};
+use pgherd_cluster::{
+    Callback, DataDir, Divergence, RewindOutcome, Role, StartOutcome, StopProgress, Upstream, WantedSlot, as_ms,
+};
 
 use super::backoff;
 use super::context::Context;
@@ -199,7 +201,7 @@ fn task_ended(cx: &mut Context<'_>, ended: &EndedTask) {
         Task::Stop { .. } => stop_ended(cx, ended),
         Task::Promote { limit_ms, .. } => promote_ended(cx, *limit_ms, &ended.outcome),
         Task::Rewind { .. } => rewind_ended(cx, &ended.outcome),
-        Task::CopySlots { .. } => slots_copied(cx, &ended.outcome),
+        Task::CopySlots { leader, slots } => slots_copied(cx, leader, slots, &ended.outcome),
         Task::LeadRestored { .. } => {
             // This member has created its timelines.
             (cx.memory.cluster.timeline_owner, cx.memory.rewind) = (None, RewindState::Initial);
@@ -331,11 +333,18 @@ fn promote_ended(cx: &mut Context<'_>, limit_ms: u64, outcome: &TaskOutcome) {
 
 /// After any result, copying is repeated after `loop_wait` at the earliest: a slot that could not be copied is still
 /// missing.
-fn slots_copied(cx: &mut Context<'_>, outcome: &TaskOutcome) {
+fn slots_copied(cx: &mut Context<'_>, leader: &Upstream, slots: &[WantedSlot], outcome: &TaskOutcome) {
     let pace = as_ms(cx.settings().loop_wait);
     cx.memory.slots.copy_hold_ms = Some(cx.now().saturating_add(pace));
     if matches!(outcome, TaskOutcome::Started(_)) {
         cx.memory.callbacks.pending = Some(Callback::OnRestart);
+        let now_ms = cx.now();
+        for slot in slots {
+            let restarts = cx.memory.slots.copy_restarts.entry(slot.name.clone()).or_default();
+            restarts.leader.clone_from(&leader.member);
+            (restarts.count, restarts.last_ms, restarts.is_reported) =
+                (restarts.count.saturating_add(1), now_ms, false);
+        }
     }
 }
 

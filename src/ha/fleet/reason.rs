@@ -46,6 +46,8 @@ pub enum WaitReason {
     Silent(String, Duration),
     /// It leads, and keeps this lost host until `size` others are ready.
     Replacement(String),
+    /// So many generations in a row have had no leader.
+    FailedRecoveries(u64),
 }
 
 /// Whole minutes, so that a log gets no line for each beat.
@@ -86,6 +88,7 @@ impl fmt::Display for WaitReason {
             Self::Paused => write!(f, "misses most hosts; the cluster was in maintenance mode, so {ORDER}"),
             Self::Resume => f.write_str("waits for `pgherdctl resume`: in maintenance mode, no member gets data or is started"),
             Self::Machines(count) => write!(f, "misses most hosts; with only {count} of its machines, {ORDER}"),
+            Self::FailedRecoveries(count) => write!(f, "has seen {count} recoveries fail in a row; the logs of their machines say why, and {ORDER}"),
             Self::NoBackup => f.write_str("finds neither a host with data nor a backup; put the backups back"),
             Self::Silent(name, left) => write!(f, "forgets {name}, which is silent, within {} min", minutes(*left)),
             Self::Replacement(name) => write!(f, "forgets {name} when another machine has taken its place"),

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use pgherd_cluster::MemberName;
 use pgherd_cluster::slots::SlotUse;
 
 /// Replication slots.
@@ -19,6 +20,9 @@ pub struct SlotMemory {
     pub synchronised: BTreeSet<String>,
     /// Logical slots are not copied before this time, monotonic.
     pub copy_hold_ms: Option<u64>,
+    /// By the name of a logical slot: the restarts of this standby for copies of that slot.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub copy_restarts: BTreeMap<String, CopyRestarts>,
     /// Whether `hot_standby_feedback` was last forced; `None`: nothing was ordered yet.
     pub is_feedback_forced: Option<bool>,
     /// The existing slots that the agent has asked for. `true`: a permanent slot; `false`: that of a member.
@@ -30,4 +34,18 @@ pub struct SlotMemory {
     /// The slot for the other site was moved to spare the disk, and has not been used since.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_site_wal_given_up: bool,
+}
+
+/// How often a standby has restarted to copy one logical slot from one leader.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CopyRestarts {
+    /// The leader that has the original.
+    pub leader: Option<MemberName>,
+    /// The number of restarts.
+    pub count: u32,
+    /// The end of the last restart, monotonic.
+    pub last_ms: u64,
+    /// The log says that the last copy was in vain.
+    pub is_reported: bool,
 }

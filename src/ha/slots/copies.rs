@@ -14,6 +14,12 @@ use super::wanted;
 /// The first server version that can advance slots (`pg_replication_slot_advance`).
 const CAN_ADVANCE: u32 = 110_000;
 
+/// Each copy restarts the standby. After so many restarts for one slot, copying that slot does more harm than good.
+const MAX_RESTARTS: u32 = 3;
+
+/// The time until the next attempt then, and after which a copy that has lasted ends the count.
+const RESTART_PAUSE_MS: u64 = 3_600_000;
+
 /// Forces `hot_standby_feedback`, so that the primary keeps the catalog rows that copied slots need. This step comes
 /// first, before a start or a reload: the primary removes the rows as soon as the standby has once reported that it
 /// needs none.
@@ -63,7 +69,9 @@ pub(super) fn order(cx: &mut Context<'_>, view: &ClusterView, wanted: &[WantedSl
         return None;
     }
     let carrier = wanted::top_of_cascade(cx, view).unwrap_or_else(|| cx.me().clone()).slot_name();
-    let (update, missing) = plan_updates(cx, wanted, primary.clone(), carrier)?;
+    let (update, mut missing) = plan_updates(cx, wanted, primary.clone(), carrier)?;
+    forget_restarts(cx, wanted, &missing, &primary);
+    missing.retain(|slot| !is_given_up(cx, &slot.name));
     if !update.advance.is_empty() || !update.unready.is_empty() {
         cx.step(Step::UpdateSlotCopies(update));
     }
@@ -105,6 +113,31 @@ pub(super) fn plan_updates(
         }
     }
     Some((SlotCopyUpdate { advance, unready, primary, carrier }, missing))
+}
+
+/// A restart counts only for the same slot of the same leader, and until its copy has lasted.
+fn forget_restarts(cx: &mut Context<'_>, wanted: &[WantedSlot], missing: &[WantedSlot], primary: &Upstream) {
+    let now_ms = cx.now();
+    cx.memory.slots.copy_restarts.retain(|name, restarts| {
+        let is_among = |slots: &[WantedSlot]| slots.iter().any(|slot| slot.name == *name);
+        let has_lasted = !is_among(missing) && now_ms.saturating_sub(restarts.last_ms) >= RESTART_PAUSE_MS;
+        restarts.leader == primary.member && is_among(wanted) && !has_lasted
+    });
+}
+
+/// Whether the copies of this slot keep failing, so that the standby runs without one for now.
+fn is_given_up(cx: &mut Context<'_>, name: &str) -> bool {
+    let now_ms = cx.now();
+    let Some(restarts) = cx.memory.slots.copy_restarts.get_mut(name) else { return false };
+    let count = restarts.count;
+    let is_given_up = count >= MAX_RESTARTS && now_ms.saturating_sub(restarts.last_ms) < RESTART_PAUSE_MS;
+    if is_given_up && !std::mem::replace(&mut restarts.is_reported, true) {
+        cx.error(format!(
+            "This standby has restarted {count} times to copy the logical slot '{name}', and still has no usable copy. \
+             PostgreSQL's log has the cause. The next attempt is in an hour, or after a restart of the agent"
+        ));
+    }
+    is_given_up
 }
 
 fn copy(cx: &mut Context<'_>, missing: Vec<WantedSlot>, leader: Upstream) -> Option<Reason> {

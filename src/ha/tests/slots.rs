@@ -95,6 +95,31 @@ fn a_standby_copies_a_logical_slot_that_the_leader_has() {
 }
 
 #[test]
+fn a_standby_does_not_keep_restarting_for_a_copy_that_does_not_last() {
+    let others = [physical("a"), physical("c"), physical("keep")];
+    let mut scenario = replica(published(cluster(), 950).build(), &others);
+    let receiver = pgherd_cluster::WalReceiver { status: Some("streaming".into()), ..Default::default() };
+    scenario.seen.instance.monitor.as_mut().unwrap().receiver = Some(receiver);
+    follows(&mut scenario.seen.done);
+    let (mut restarts, mut reports) = (Vec::new(), 0);
+    for minute in 0..130 {
+        let decision = scenario.decide();
+        reports += format!("{decision:?}").matches("still has no usable copy").count();
+        let copy = task_of(&decision).filter(|task| matches!(task, Task::CopySlots { .. })).cloned();
+        restarts.extend(copy.as_ref().map(|_| minute));
+        let outcome = TaskOutcome::Started(pgherd_cluster::StartOutcome::Running);
+        scenario.seen.ended = copy.map(|task| EndedTask { task, outcome, progress: None });
+        scenario.memory = decision.memory;
+        scenario.seen.now_ms += 60_000;
+    }
+    assert_eq!((restarts, reports), (vec![0, 2, 4, 65, 126], 3));
+
+    // The slot of another leader may be usable.
+    scenario.memory.slots.copy_restarts.get_mut("feed").unwrap().leader = Some("c".into());
+    assert!(matches!(task_of(&scenario.decide()), Some(Task::CopySlots { .. })));
+}
+
+#[test]
 fn no_copy_is_made_where_none_is_wanted() {
     let others = [physical("a"), physical("c"), physical("keep")];
     let view = || published(cluster(), 950).build();
