@@ -201,6 +201,10 @@ pub fn role_for_order(order: &Order) -> AccessRole {
         | Order::RestoreGroups(_)
         | Order::RestoreGroup(_)
         | Order::Upgrade(_)
+        | Order::RotatePassword
+        | Order::ReturnToOldVersion
+        | Order::AdoptSite { .. }
+        | Order::RemoveSite { .. }
         | Order::Leave { .. }
         | Order::Forget { .. }
         | Order::CreateLink { .. }

@@ -22,6 +22,7 @@ pub mod faulty_setting;
 #[cfg(any(test, feature = "testing"))]
 pub mod fixtures;
 pub mod fleet;
+pub mod furthest_copies;
 pub mod guards;
 pub mod hot_pages;
 mod instance;

@@ -9,7 +9,9 @@ use super::copying::CopyProgress;
 use super::lsn::Lsn;
 use super::names::{MemberName, SystemId};
 use super::operations::step::RunStep;
+use super::role::Role;
 use super::timeline::Timeline;
+use super::view::ClusterView;
 
 /// The setting of the dynamic configuration that contains an [`UpgradeRecord`]. Patroni ignores it.
 pub const UPGRADE: &str = "upgrade";
@@ -46,6 +48,19 @@ pub struct UpgradeRecord {
 }
 
 impl UpgradeRecord {
+    /// Reads the record of the last upgrade. That upgrade may have failed, or an operator may have taken it back.
+    pub fn of(view: &ClusterView) -> Option<Self> {
+        Self::deserialize(view.config_document()?.get(UPGRADE)?).ok()
+    }
+
+    /// The upgrade whose leader has stopped the old version and does not lead with the new one. `/sync` then bars the
+    /// replicas, which still have the old version.
+    pub fn stranded(view: &ClusterView) -> Option<Self> {
+        let is_led = view.leader_member().is_some_and(|it| it.is_running() && it.role() == Some(Role::Primary));
+        let is_barred = view.sync.leader.is_some() && view.sync.voters.is_empty();
+        Self::of(view).filter(|upgrade| view.system_id().as_ref() == Some(&upgrade.from_id) && is_barred && !is_led)
+    }
+
     /// The record of an upgrade that is prepared.
     pub fn new(from_id: SystemId, to_id: SystemId, version: u32) -> Self {
         let (keepers, prepared_ms, old_end, subscriptions) = (None, None, None, Vec::new());

@@ -30,6 +30,12 @@ const CHANGE_LIMIT: Duration = Duration::from_secs(30);
 /// How long the members of a group may take to stop.
 const LEAVE_LIMIT: Duration = Duration::from_secs(90);
 
+/// The time between two searches for a move that cannot go on. Each asks all groups.
+const STALL_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How many jobs in a row may stall without a moved shard.
+const MAX_STALLS: u32 = 3;
+
 /// Into how many steps the progress of a job is divided for the operator.
 const PROGRESS_STEPS: u64 = 10;
 
@@ -47,6 +53,11 @@ pub trait ShardHost: Send + Sync {
 
     /// Starts a job; `None`: no shard has to move.
     async fn start_job(&self, database: &str, order: &MoveOrder) -> Result<Option<i64>, String>;
+
+    /// The replication slots that moving shards wait for, and that no group has: their source has got another leader.
+    async fn lost_slots(&self, _database: &str) -> Result<Vec<String>, String> {
+        Ok(Vec::new())
+    }
 
     /// Tells a job to end.
     async fn cancel_job(&self, database: &str, id: i64) -> Result<(), String>;
@@ -144,6 +155,14 @@ impl ShardsSeen {
     }
 }
 
+/// How a job has ended without an error.
+struct JobEnd {
+    /// The shards that it has moved.
+    moved: u64,
+    /// It was cancelled because a move could not go on.
+    has_stalled: bool,
+}
+
 pub(super) struct ShardMove<'a> {
     pub(super) host: &'a dyn ShardHost,
     pub(super) order: &'a MoveOrder,
@@ -203,13 +222,22 @@ impl ShardMove<'_> {
             persist(COORDINATOR_LIMIT, record, || host.job(database, None)).await?.filter(MoveJob::is_open)
         {
             record.step(format!("job {} is moving shards in database {database}", job.id));
-            notes.shards += self.follow(database, job.id, record).await?;
+            notes.shards += self.follow(database, job.id, record).await?.moved;
         }
         if let Some(group) = self.order.drain {
             persist(CHANGE_LIMIT, record, || host.set_takes_shards(database, group, false)).await?;
         }
-        if let Some(id) = persist(CHANGE_LIMIT, record, || self.start(database)).await? {
-            notes.shards += self.follow(database, id, record).await?;
+        let mut stalls = 0;
+        while let Some(id) = persist(CHANGE_LIMIT, record, || self.start(database)).await? {
+            let JobEnd { moved, has_stalled } = self.follow(database, id, record).await?;
+            notes.shards += moved;
+            if !has_stalled {
+                break;
+            }
+            stalls = if moved == 0 { stalls + 1 } else { 0 };
+            if stalls == MAX_STALLS {
+                return Err(format!("the source of a move has lost its replication slot {MAX_STALLS} times in a row"));
+            }
         }
         Ok(())
     }
@@ -222,19 +250,43 @@ impl ShardMove<'_> {
         }
     }
 
-    /// Returns the number of shards that the job has moved, when it has finished.
-    async fn follow(&self, database: &str, id: i64, record: &RunRecord) -> Result<u64, String> {
+    /// Cancels a job, and waits until it has ended.
+    async fn end_job(&self, database: &str, id: i64) -> Result<(), String> {
+        self.host.cancel_job(database, id).await?;
+        let end = Instant::now() + CHANGE_LIMIT;
+        while Instant::now() < end && self.host.job(database, None).await?.is_some_and(|job| job.is_open()) {
+            sleep(INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Waits for the end of a job. Ends one whose move has lost its replication slot: Citus would wait for two hours,
+    /// and hold its locks.
+    async fn follow(&self, database: &str, id: i64, record: &RunRecord) -> Result<JobEnd, String> {
         let (began, mut first, mut told) = (Instant::now(), None, None);
+        let (mut searched, mut lost) = (began, Vec::new());
         loop {
             let job = persist(COORDINATOR_LIMIT, record, || self.host.job(database, Some(id))).await?;
             let job = job.ok_or_else(|| format!("job {id} is no longer known to the coordinator"))?;
             if job.state == "finished" {
                 record.step(format!("{database}: {0} of {0} shards moved", job.shards));
-                return Ok(job.shards);
+                return Ok(JobEnd { moved: job.shards, has_stalled: false });
             }
             if !job.is_open() {
                 let why = job.error.map(|why| format!(": {why}")).unwrap_or_default();
                 return Err(format!("job {id} in database {database} has ended as `{}`{why}", job.state));
+            }
+            if searched.elapsed() >= STALL_INTERVAL {
+                let before = std::mem::replace(&mut lost, self.host.lost_slots(database).await.unwrap_or_default());
+                searched = Instant::now();
+                // The groups answer one after the other, so one search can meet the regular end of a move.
+                if lost.iter().any(|slot| before.contains(slot)) {
+                    record.step(format!(
+                        "{database}: the source of a move has got another leader; the move begins again"
+                    ));
+                    persist(COORDINATOR_LIMIT, record, || self.end_job(database, id)).await?;
+                    return Ok(JobEnd { moved: job.moved, has_stalled: true });
+                }
             }
             let text = format!("{database}: {}", progress(&job, *first.get_or_insert(job.moved), began.elapsed()));
             let stage = Some(((job.moved * PROGRESS_STEPS).checked_div(job.shards), job.error));
@@ -251,12 +303,9 @@ impl ShardMove<'_> {
 
     /// After an operator has cancelled the run. If only its agent ends, the job goes on.
     async fn take_back(&self, database: &str) -> Result<(), String> {
-        if let Some(job) = self.host.job(database, None).await?.filter(MoveJob::is_open) {
-            self.host.cancel_job(database, job.id).await?;
-        }
-        let (end, host) = (Instant::now() + CHANGE_LIMIT, self.host);
-        while Instant::now() < end && host.job(database, None).await?.is_some_and(|job| job.is_open()) {
-            sleep(INTERVAL).await;
+        let host = self.host;
+        if let Some(job) = host.job(database, None).await?.filter(MoveJob::is_open) {
+            self.end_job(database, job.id).await?;
         }
         if let Some(group) = self.order.drain {
             for database in host.databases() {

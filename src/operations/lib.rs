@@ -4,10 +4,12 @@
 //! The [`runner`] does the rest for all of them: it records each phase, cancels, goes on after a crash, and alone
 //! decides that an operation is done. It stores no plan and undoes nothing, because a failover can outdate any plan.
 //! The leader's agent runs the procedures that need its data from its [`queue`], beside the loop, which never waits for
-//! one. `pgherdctl` runs [`roll`], [`leave`] and [`link`], and `pgherd up` runs [`generation`].
+//! one. `pgherdctl` runs [`roll`], [`leave`], [`password`], [`way_back`], [`pairing`] and [`link`], and `pgherd up` runs
+//! [`generation`].
 //!
 //! To add an operation of the agent, write its file, give it a variant and a row in `cluster/operations/order.rs`, and
-//! a line in [`carry_out`]. `POST /operations` and `pgherdctl op` know it then.
+//! a line in [`carry_out`]. `POST /operations` and `pgherdctl op` know it then. Each procedure also needs a row in the
+//! simulator's table of faults (`tests/simulator/operations/table.rs`).
 
 use pgherd_cluster::backup::BackupWork;
 use pgherd_cluster::operations::order::Order;
@@ -27,6 +29,8 @@ mod drill;
 pub mod generation;
 pub mod leave;
 pub mod link;
+pub mod pairing;
+pub mod password;
 mod recover;
 mod rehearsal;
 mod restore;
@@ -34,6 +38,7 @@ pub mod roll;
 pub mod rotate;
 pub mod sites;
 mod upgrade;
+pub mod way_back;
 
 use host::OperationHost;
 use procedure::Procedure;
@@ -86,6 +91,10 @@ async fn carry_out(order: &Order, host: &dyn OperationHost, record: &RunRecord) 
         Order::SwitchSite { site } => change_writer(site, SiteOrderKind::HandOver).await,
         Order::TakeOver { site, at_once } => change_writer(site, SiteOrderKind::TakeOver { at_once: *at_once }).await,
         Order::Roll
+        | Order::RotatePassword
+        | Order::ReturnToOldVersion
+        | Order::AdoptSite { .. }
+        | Order::RemoveSite { .. }
         | Order::Leave { .. }
         | Order::Forget { .. }
         | Order::CreateLink { .. }

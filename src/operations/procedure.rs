@@ -91,7 +91,8 @@ pub struct PhaseFacts {
     pub is_irreversible: bool,
     /// If the order says `hold`, it begins only after the request to continue.
     pub awaits_go: bool,
-    /// From its beginning, other operations may change the members. After it, the run only looks, and has no claims.
+    /// From its beginning, other operations may change the members and their passwords. After it, the run only looks,
+    /// and has no claims.
     pub frees_members: bool,
 }
 

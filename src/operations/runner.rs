@@ -190,7 +190,7 @@ impl<P: Procedure> ProcedureRunner<'_, P> {
         record.with_run(|run| {
             run.activity.clone_from(&facts.activity);
             run.is_irreversible = facts.is_irreversible;
-            run.claims.retain(|claim| !(facts.frees_members && *claim == Claim::Members));
+            run.claims.retain(|claim| !(facts.frees_members && matches!(claim, Claim::Members | Claim::Passwords)));
         });
         let mut tries = 1;
         // With an outdated record, the next agent would say that nothing has changed.

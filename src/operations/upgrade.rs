@@ -6,7 +6,6 @@
 //! members that these have replaced their own. After a crash, the last two phases are repeated. Elsewhere:
 //! `agent/upgrades.rs`, `postgres/staging/major_upgrade.rs`, `ctl/commands/upgrade.rs`.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,9 +15,10 @@ use super::host::{LEADER_LIMIT, OperationHost, OwnMember, PUBLISH_LIMIT, discard
 use super::procedure::{Next, PhaseEnd, PhaseFacts, Position, Procedure, Shortfall};
 use super::record::RunRecord;
 use pgherd_cluster::backup::BackupState;
+use pgherd_cluster::furthest_copies::FurthestCopies;
 use pgherd_cluster::operations::running::RunResult;
 use pgherd_cluster::upgrade::{UpgradeOrder, UpgradeReport};
-use pgherd_cluster::{ClusterView, MemberName, MemberReport, SystemId};
+use pgherd_cluster::{ClusterView, MemberName, SystemId};
 use pgherd_config::Dynamic;
 
 /// How long the loop may take to lead with the new data, after it has started PostgreSQL on them.
@@ -31,8 +31,7 @@ pub(super) struct MajorUpgrade<'a> {
     host: &'a dyn OperationHost,
     order: &'a UpgradeOrder,
     report: UpgradeReport,
-    /// How far each replica's copy has come, in percent and bytes. One that fails and begins again is no progress.
-    furthest: BTreeMap<MemberName, Option<(u8, Option<u64>)>>,
+    furthest: FurthestCopies,
 }
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -72,7 +71,7 @@ pub(super) struct SeenUpgrade {
 
 impl<'a> MajorUpgrade<'a> {
     pub(super) fn new(host: &'a dyn OperationHost, order: &'a UpgradeOrder) -> Self {
-        Self { host, order, report: UpgradeReport::default(), furthest: BTreeMap::new() }
+        Self { host, order, report: UpgradeReport::default(), furthest: FurthestCopies::default() }
     }
 
     async fn observe_members(&mut self, view: &ClusterView, names: &[MemberName], seen: &mut SeenUpgrade) {
@@ -84,10 +83,7 @@ impl<'a> MajorUpgrade<'a> {
                 continue;
             }
             seen.behind.push(name.clone());
-            let copying = member.and_then(|it| MemberReport::of(&it.data).copying).map(|it| (it.percent, it.bytes));
-            let furthest = self.furthest.entry(name.clone()).or_default();
-            seen.is_copying |= copying > *furthest;
-            *furthest = copying.max(*furthest);
+            seen.is_copying |= member.is_some_and(|member| self.furthest.advances(member));
         }
     }
 

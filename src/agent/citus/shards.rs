@@ -144,6 +144,10 @@ impl ShardHost for ShardMover {
         Ok(self.connect(database).await?.start_job(order).await?)
     }
 
+    async fn lost_slots(&self, database: &str) -> Result<Vec<String>, String> {
+        Ok(self.connect(database).await?.lost_slots().await?)
+    }
+
     async fn cancel_job(&self, database: &str, id: i64) -> Result<(), String> {
         Ok(self.connect(database).await?.cancel_job(id).await?)
     }

@@ -62,6 +62,22 @@ pub enum Order {
     },
     /// Restart the members one after the other.
     Roll,
+    /// Change one password that all members use.
+    RotatePassword,
+    /// Return to the data from before an upgrade.
+    ReturnToOldVersion,
+    /// Make a standby cluster the second site.
+    AdoptSite {
+        /// The name that the site gets.
+        site: String,
+    },
+    /// Remove the standby site of two.
+    RemoveSite {
+        /// Its name.
+        site: String,
+        /// It does not answer, so it keeps its record.
+        is_lost: bool,
+    },
     /// Stop a member and remove it.
     Leave {
         /// It has a key in the DCS.
@@ -118,6 +134,8 @@ pub enum Claim {
     Members,
     /// The places of the shards.
     Shards,
+    /// The passwords that all members use: the operation changes them, or replaces the data that have them.
+    Passwords,
     /// One that a later version knows.
     #[serde(untagged)]
     Other(String),
@@ -152,7 +170,7 @@ pub struct OrderFacts {
 impl Order {
     /// The table of all orders.
     pub fn facts(&self) -> OrderFacts {
-        use Claim::{Members, Repository, StagedData};
+        use Claim::{Members, Passwords, Repository, StagedData};
         let agent = |command, claims, work| OrderFacts { command, claims, work, is_for_client: false };
         let client = |command, claims| OrderFacts { command, claims, work: None, is_for_client: true };
         match self {
@@ -161,17 +179,25 @@ impl Order {
             Self::Expire => agent("backup expire", &[Repository], Some(BackupWork::Expire)),
             Self::Drill { .. } => agent("backup drill", &[Repository, StagedData], Some(BackupWork::Drill)),
             Self::Recover(_) => agent("recover", &[Repository, StagedData, Members], Some(BackupWork::Drill)),
-            Self::RestoreGroups(_) => agent("restore --group all", &[Claim::Shards], None),
-            Self::Restore(_) | Self::RestoreGroup(_) => {
-                agent("restore", &[Repository, StagedData, Members], Some(BackupWork::Restore))
+            Self::RestoreGroups(_) => agent("restore --group all", &[Claim::Shards, Passwords], None),
+            Self::RestoreGroup(_) => agent("restore", &[Repository, StagedData, Members], Some(BackupWork::Restore)),
+            Self::Restore(_) => {
+                agent("restore", &[Repository, StagedData, Members, Passwords], Some(BackupWork::Restore))
             }
             Self::Upgrade(order) if order.rehearse => agent("upgrade --rehearse", &[StagedData, Members], None),
-            Self::Upgrade(_) => agent("upgrade", &[StagedData, Members], None),
-            Self::RotateAuthority(_) => agent("rotate authority", &[Members], None),
+            Self::Upgrade(_) => agent("upgrade", &[StagedData, Members, Passwords], None),
+            Self::RotateAuthority(_) => agent("rotate authority", &[Members, Passwords], None),
             Self::MoveShards(order) => agent(order.command(), &[Claim::Shards], None),
             Self::SwitchSite { .. } => agent("switchover --site", &[Members], None),
             Self::TakeOver { .. } => agent("failover --site", &[], None),
             Self::Roll => client("roll", &[Members]),
+            Self::RotatePassword => client("rotate", &[Passwords]),
+            // The upgrade that it takes back may still be open.
+            Self::ReturnToOldVersion => client("upgrade --back", &[]),
+            // A rotation covers the sites that it has found at its beginning.
+            Self::AdoptSite { .. } => client("invite --standby", &[Passwords]),
+            Self::RemoveSite { is_lost: false, .. } => client("leave --site", &[]),
+            Self::RemoveSite { is_lost: true, .. } => client("forget --site", &[]),
             Self::Leave { .. } => client("leave", &[Members]),
             // Another operation may be waiting for the lost member.
             Self::Forget { .. } => client("forget", &[]),

@@ -19,20 +19,21 @@ pub(super) fn conflict(session: &ClusterSession<'_>, run: &Run) -> CtlError {
 /// Fails if an operation needs the members as they are. A forced command only gets a warning. Records that cannot be
 /// read stop no command.
 pub(crate) async fn check_members(session: &ClusterSession<'_>, is_forced: bool) -> Result<(), CtlError> {
+    check(session, Claim::Members, is_forced).await
+}
+
+/// The same for any claim.
+pub(crate) async fn check(session: &ClusterSession<'_>, claim: Claim, is_forced: bool) -> Result<(), CtlError> {
+    let claims = [claim];
     // The command has the claim itself, or works for one that has.
     if session.context().log.own_run().is_some() || session.context().environment.contains_key(PARENT) {
         return Ok(());
     }
     if is_forced {
-        return warn_of(
-            session,
-            |run| run.holds(&[Claim::Members]),
-            "is going on, and may fail because of this command",
-        )
-        .await;
+        return warn_of(session, |run| run.holds(&claims), "is going on, and may fail because of this command").await;
     }
     let _progress = session.progress("looking whether another operation is going on");
-    match holder(session.dcs().as_ref(), &[Claim::Members]).await {
+    match holder(session.dcs().as_ref(), &claims).await {
         Ok(Some(run)) => Err(conflict(session, &run)),
         Ok(None) | Err(_) => Ok(()),
     }
@@ -79,7 +80,7 @@ pub(crate) async fn check_roles(
     Ok(())
 }
 
-async fn warn_of(session: &ClusterSession<'_>, is_wanted: fn(&Run) -> bool, effect: &str) -> Result<(), CtlError> {
+async fn warn_of(session: &ClusterSession<'_>, is_wanted: impl Fn(&Run) -> bool, effect: &str) -> Result<(), CtlError> {
     let now_ms = session.now().timestamp().as_millisecond();
     let runs = session.runs().await.unwrap_or_default();
     let mut open = runs.iter().filter(|run| is_wanted(run) && !run.seems_silent(now_ms));

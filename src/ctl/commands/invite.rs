@@ -77,11 +77,14 @@ pub(super) async fn run(context: &Context<'_>, args: &InviteArgs) -> Result<Exit
         return revoke(context, &session).await;
     }
     let Some(new) = &args.site else { return invite(&session, &view, args, None).await };
-    let here = pairing::check(&session, &view, args.here.as_deref(), new).await?;
+    let here = args.here.as_deref();
     match args.standby.clone() {
-        Some(url) if url.contains("://") => Box::pin(pairing::adopt(&session, &view, [&here, new], url)).await,
+        Some(url) if url.contains("://") => Box::pin(pairing::adopt(&session, &view, here, new, url)).await,
         Some(_) => Err(CtlError::usage("--standby needs a URL, such as https://10.1.0.1:8008")),
-        None => invite(&session, &view, args, Some([here, new.clone()])).await,
+        None => {
+            let here = pairing::check(&session, &view, here, new).await?;
+            invite(&session, &view, args, Some([here, new.clone()])).await
+        }
     }
 }
 

@@ -3,41 +3,44 @@
 //! The passwords of the members are in files that only their hosts can change. So this command changes what PostgreSQL
 //! accepts, and checks from outside what the members use. It sends a new database password to no member, and only its
 //! SCRAM verifier to PostgreSQL, unless groups store the password to log in to each other.
+//!
+//! This file has the checks and the question; `operations/password.rs` has the procedure.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::args::cluster::ClusterArgs;
 use crate::args::features::{Asks, Completion, Features};
 use crate::args::time_span::seconds_of_a_week;
+use crate::change::claims;
 use crate::change::cluster_session::ClusterSession;
-use crate::change::waiter::{Look, Waiter};
-use crate::log::{CommandEvent, record};
 use crate::{Context, CtlError, Exit};
 use pgherd_answers::view::{Groups, parts};
 use pgherd_api::Client;
 use pgherd_api::login::{DatabaseUser, LoginResult};
+use pgherd_cluster::operations::order::Claim;
 use pgherd_cluster::rotation::{USUAL_WAIT, sharing_groups};
 use pgherd_cluster::sites::SiteRecord;
-use pgherd_cluster::{ClusterView, MemberName, Operation};
+use pgherd_cluster::{ClusterView, MemberName};
 use pgherd_config::CtlConfig;
+use pgherd_operations::password::CheckFailure;
 
 mod authority;
 mod citus;
 mod connection;
 mod new_password;
+mod phases;
 mod replay;
 mod role;
 
 use new_password::NewPassword;
+use phases::PasswordOwner;
 use replay::PasswordCommit;
 use role::SharedRole;
 
 /// Time limit for one answer of a member, which may log in to PostgreSQL for it.
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);
-
-/// Time between two checks of the members.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A guarded request with a short answer: no event has such a number.
 const GUARDED_PATH: &str = "/events?from=18446744073709551615";
@@ -137,6 +140,7 @@ pub(super) async fn run(context: &Context<'_>, args: &RotateArgs) -> Result<Exit
     let cluster = context.cluster_name(args.cluster.given())?;
     let new = NewPassword::find(context, args)?;
     let session = ClusterSession::new(context, cluster, context.groups())?;
+    claims::check(&session, Claim::Passwords, args.force).await?;
     let view = session.load_known().await?;
     check_writer(&view)?;
     let rotation = Rotation {
@@ -149,8 +153,8 @@ pub(super) async fn run(context: &Context<'_>, args: &RotateArgs) -> Result<Exit
         view,
     };
     let end = match user {
-        Some(user) => rotation.database(user).await?,
-        None => rotation.rest_api().await?,
+        Some(user) => Box::pin(rotation.database(user)).await?,
+        None => Box::pin(rotation.rest_api()).await?,
     };
     let waits = end == Exit::Done && rotation.session.has_wait_option() && !context.extended.dry_run;
     if waits { rotation.session.wait_until_healthy(&rotation.view).await } else { Ok(end) }
@@ -185,14 +189,6 @@ fn members(view: &ClusterView) -> Result<Vec<(MemberName, String)>, CtlError> {
     }
 }
 
-/// Why a check of a member was not successful.
-enum CheckFailure {
-    /// The member cannot log in.
-    NoLogin(String),
-    /// It is not known which password the member has.
-    Unknown(String),
-}
-
 /// Logs in to PostgreSQL from a member, as one of its users.
 async fn log_in(client: &Client, api_url: &str, user: DatabaseUser) -> Result<LoginResult, String> {
     let path = format!("/login?user={}", user.word());
@@ -216,20 +212,6 @@ async fn check_rest_api(client: &Client, api_url: &str) -> Result<(), CheckFailu
     }
 }
 
-/// A member without the new password, as far as is known.
-struct MissingMember {
-    name: MemberName,
-    failure: CheckFailure,
-}
-
-/// The members with their problems, for a message.
-fn listed(missing: &[MissingMember]) -> String {
-    let line = |MissingMember { name, failure }: &MissingMember| match failure {
-        CheckFailure::NoLogin(why) | CheckFailure::Unknown(why) => format!("{name}: {why}"),
-    };
-    missing.iter().map(line).collect::<Vec<_>>().join("; ")
-}
-
 impl Rotation<'_> {
     /// Changes the password of a database user: first in PostgreSQL, because open connections continue, and then in the
     /// files of the members.
@@ -246,57 +228,12 @@ impl Rotation<'_> {
         }
         let question = format!("Set a new password for role {role} of cluster {}?", self.session.cluster);
         self.context.confirm(&question, self.is_forced).await?;
-        let mut on_leader = SharedRole::find(self.context, &self.view, &role, &self.new.secret).await?;
+        let mut on_leaders = SharedRole::find(self.context, &self.view, &role, &self.new.secret).await?;
         if is_superuser && !self.is_forced {
-            on_leader.check_workers().await.map_err(|error| error.next(CORRECT_FIRST))?;
+            on_leaders.check_workers().await.map_err(|error| error.next(CORRECT_FIRST))?;
         }
-        let dcs = self.context.dcs(self.session.cluster, self.session.groups())?;
-        let change = Operation { leader: self.view.leader_name().cloned(), ..Operation::default() };
-        record::begin(self.context, &dcs, change).await?;
-        self.session.begin(&format!("change of the password of role {role}"));
-        self.new.save()?;
-        if let Err(error) = on_leader.set_password(&self.new.secret).await {
-            if error.exit() == Exit::Unknown {
-                return Err(error.next(format!("run the command again with {}", self.new.options_to_continue())));
-            }
-            self.new.discard()?;
-            return Err(error);
-        }
-        self.context.log.add(CommandEvent::Ended { is_success: true });
-        self.session.message(&format!(
-            "PostgreSQL has the new password of role {role}. {}Now replace it in the files of all members ({setting}). \
-             Open connections continue. If this command is interrupted, run it again with {}.",
-            self.new.place(),
-            self.new.options_to_continue()
-        ))?;
-        let commit = PasswordCommit { view: &self.view, user, positions: on_leader.positions().await };
-        let check = async |name: &MemberName, api_url: &str| {
-            commit.check_replay(&client, name).await.map_err(CheckFailure::Unknown)?;
-            check_login(&client, api_url, user).await?;
-            commit.check_server(&client, name).await.map_err(CheckFailure::Unknown)
-        };
-        let missing = self.wait_for_members(check).await?;
-        if missing.is_empty() {
-            self.check_absent(&setting)?;
-            if is_superuser {
-                let next = format!("the password is changed; see: pgherdctl doctor {}", self.session.cluster);
-                on_leader.check_workers().await.map_err(|error| error.with_exit(Exit::Partly).next(next))?;
-            }
-            self.session.result(&format!("All members can log in as {role} with the new password"))?;
-            return Ok(Exit::Done);
-        }
-        let has_old = |member: &MissingMember| matches!(member.failure, CheckFailure::NoLogin(_));
-        // After an interrupted change, the groups may have had different passwords.
-        if (has_groups && self.is_forced) || missing.len() < self.members.len() || !missing.iter().all(has_old) {
-            return Err(self.incomplete(&missing, &setting));
-        }
-        on_leader.restore_password().await?;
-        self.new.discard()?;
-        let text = format!(
-            "no member has the new password after {} s, so role {role} has its old one again",
-            self.limit.as_secs()
-        );
-        Err(CtlError::new(text).because(listed(&missing)).next(format!("see whether {setting} names the right file")))
+        let commit = PasswordCommit { view: &self.view, user, positions: BTreeMap::new() };
+        self.carry_out(PasswordOwner::Role { on_leaders, commit }, client, &setting).await
     }
 
     /// The role that all members use. Unless `--force` is given, each of them must be able to log in before the change.
@@ -368,64 +305,6 @@ impl Rotation<'_> {
         let config = CtlConfig { authentication: Some((user.clone(), self.new.secret.clone())), ..ctl.clone() };
         let new = Client::new(&config, ANSWER_LIMIT)
             .map_err(|error| CtlError::usage("cannot call the members' REST interface").because(error))?;
-        self.new.save()?;
-        self.session.message(&format!(
-            "{}Now replace the password in the files of all members ({setting}), within two minutes. For five minutes, \
-             each also accepts the old one.",
-            self.new.place()
-        ))?;
-        let missing = self.wait_for_members(async |_, api_url| check_rest_api(&new, api_url).await).await?;
-        if !missing.is_empty() {
-            return Err(self.incomplete(&missing, setting));
-        }
-        self.check_absent(setting)?;
-        self.session.result("All members accept the new password; set it in ctl.authentication, too")?;
-        Ok(Exit::Done)
-    }
-
-    /// Checks the members until all have the new password, or until the time limit. Returns the others, with reasons.
-    async fn wait_for_members(
-        &self,
-        check: impl AsyncFn(&MemberName, &str) -> Result<(), CheckFailure>,
-    ) -> Result<Vec<MissingMember>, CtlError> {
-        let _progress = self.session.progress("waiting for the members' files");
-        let mut open: Vec<&(MemberName, String)> = self.members.iter().collect();
-        let look = async || {
-            let mut missing = Vec::new();
-            for member in std::mem::take(&mut open) {
-                let (name, api_url) = member;
-                match check(name, api_url.as_str()).await {
-                    Ok(()) => self.session.member_result(name, &format!("{name} has the new password"))?,
-                    Err(failure) => {
-                        open.push(member);
-                        missing.push(MissingMember { name: name.clone(), failure });
-                    }
-                }
-            }
-            Ok(if open.is_empty() { Look::Done(missing) } else { Look::NotYet(Ok(missing)) })
-        };
-        Waiter::every(POLL_INTERVAL).until(self.limit, look).await
-    }
-
-    /// Fails if a member is stopped, because this command cannot check the password of a stopped member.
-    fn check_absent(&self, setting: &str) -> Result<(), CtlError> {
-        let absent = Vec::from_iter(sharing_groups(&self.view).flat_map(|(_, keys)| keys.expected_names())).join(", ");
-        if absent.is_empty() {
-            return Ok(());
-        }
-        let text = format!("the members that run have the new password, but these could not be checked: {absent}");
-        let next = format!("replace it in their files ({setting}) before they start, or remove them with `forget`");
-        Err(CtlError::new(text).with_exit(Exit::Partly).next(next))
-    }
-
-    /// The error if only some members have the new password.
-    fn incomplete(&self, missing: &[MissingMember], setting: &str) -> CtlError {
-        let text = format!("after {} s, some members do not have the new password", self.limit.as_secs());
-        let error = CtlError::new(text).because(listed(missing)).with_exit(Exit::Partly);
-        let step = match missing.iter().any(|member| matches!(member.failure, CheckFailure::NoLogin(_))) {
-            true => format!("replace it in their files ({setting})"),
-            false => format!("wait until they run and have replayed it, and see that their files have it ({setting})"),
-        };
-        error.next(format!("{step}; the same command with {} checks all members again", self.new.options_to_continue()))
+        self.carry_out(PasswordOwner::RestApi, new, setting).await
     }
 }

@@ -36,6 +36,12 @@ const SHARD_SIZES: &str = "SELECT pg_catalog.json_object_agg(shardid, pg_catalog
     FROM pg_catalog.pg_dist_shard JOIN pg_catalog.pg_class c ON c.oid OPERATOR(pg_catalog.=) logicalrelid, \
     pg_catalog.parse_ident(pg_catalog.shard_name(logicalrelid, shardid)) part";
 
+/// The replication slots of moving shards: those that this server's subscriptions read, and those that it has.
+const MOVE_SLOTS: &str = "pg_catalog.json_build_object(\
+    'read', (SELECT pg_catalog.json_agg(subslotname) FROM pg_catalog.pg_subscription \
+    WHERE subenabled AND pg_catalog.starts_with(subslotname, 'citus_shard_move_slot_')), \
+    'kept', (SELECT pg_catalog.json_agg(slot_name) FROM pg_catalog.pg_replication_slots))";
+
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Carried<'a> {
     /// Only proves that the login works.
@@ -50,6 +56,8 @@ pub(super) enum Carried<'a> {
     Origin,
     /// Asks for the sizes of the shards that the server has, as a JSON object by their IDs.
     ShardSizes,
+    /// Asks a primary for the replication slots of moving shards, as a JSON object. A standby returns no value.
+    MoveSlots,
     /// Ends the WAL segment, and returns its name.
     SwitchWal,
     /// Statements of PL/pgSQL, without a result. Their names need no schema.
@@ -82,6 +90,7 @@ impl Carried<'_> {
                  FROM pg_catalog.pg_tablespace WHERE spcname OPERATOR(pg_catalog.=) '{ORIGIN_HOLDER}'"
             ),
             Self::ShardSizes => SHARD_SIZES.to_owned(),
+            Self::MoveSlots => format!("SELECT CASE WHEN NOT {IS_STANDBY} THEN {MOVE_SLOTS} END"),
             Self::SwitchWal => "SELECT pg_catalog.pg_walfile_name(pg_catalog.pg_switch_wal())".to_owned(),
             Self::Block(statements) => {
                 let block =
@@ -138,6 +147,7 @@ mod tests {
             Carried::PrimarySince,
             Carried::Origin,
             Carried::ShardSizes,
+            Carried::MoveSlots,
             Carried::SwitchWal,
         ] {
             assert_eq!(unqualified(&query.text()), None, "{query:?}");

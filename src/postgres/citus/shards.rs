@@ -101,6 +101,20 @@ impl CitusSession {
         self.json(STATEMENT_LIMIT, &query).await
     }
 
+    /// The replication slots that a moving shard's subscription reads, and that no primary has. There are none unless
+    /// all primaries answer.
+    pub async fn lost_slots(&self) -> Result<Vec<String>, PgError> {
+        let query = format!(
+            "WITH answers AS MATERIALIZED (SELECT CASE WHEN success THEN nullif(result, '')::jsonb END AS slots \
+             FROM pg_dist_node, {} WHERE noderole = 'primary' AND isactive) \
+             SELECT coalesce(json_agg(slot), '[]') FROM answers, \
+             jsonb_array_elements_text(nullif(slots -> 'read', 'null')) slot \
+             WHERE NOT EXISTS (SELECT FROM answers WHERE slots IS NULL OR slots -> 'kept' ? slot)",
+            Carried::MoveSlots.sent_to_row()
+        );
+        self.json(2 * STATEMENT_LIMIT, &query).await
+    }
+
     /// Starts a job, and returns its ID; `None`: no shard has to move.
     pub async fn start_job(&self, order: &MoveOrder) -> Result<Option<i64>, PgError> {
         let (drains, mode) = (order.drain.is_some(), if order.block_writes { "block_writes" } else { "auto" });

@@ -15,6 +15,7 @@ use super::lab::{self, CLUSTER, Lab, name, text};
 use super::logins::{as_login, issue};
 use super::{assert_nothing_lost, create};
 use crate::support::network::address;
+use crate::support::prerequisites::postgres_version;
 use crate::support::processes::processes_of;
 use crate::support::writer::Writer;
 
@@ -197,5 +198,21 @@ fn a_rotation_goes_on_after_the_death_of_agents() {
         assert_eq!(writer.interruptions(), 0, "{}", lab.logs());
         writer.stop();
         assert_nothing_lost(lab, &writer, 1, "the rotation");
+    });
+}
+
+#[test]
+fn an_upgrade_is_not_taken_back_to_passwords_that_nobody_has() {
+    lab::run(|lab| {
+        lab.postgres = postgres_version(14);
+        lab.start(0, &["init", "demo", "--address", &address(0)]);
+        lab.join(1, 0, &[]);
+        lab.wait_healthy(0);
+        lab.succeeds(0, &["upgrade", "demo", "--to", "15", "--without-rehearsal", "--confirm", "demo"]);
+        lab.succeeds(0, &["upgrade", "demo", "--back", "--dry-run"]);
+        lab.succeeds(0, &["rotate", "authority", "--yes"]);
+        let refused = lab.ctl(0, &["upgrade", "demo", "--back", "--confirm", "demo"]);
+        assert!(refused.status.code() == Some(1) && lab::text(&refused).contains("nothing was changed"), "{refused:?}");
+        lab.wait_healthy(0);
     });
 }

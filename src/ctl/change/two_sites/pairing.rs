@@ -1,26 +1,28 @@
 //! Makes a standby cluster the second site of the cluster that it follows, and separates two sites.
-
-use std::time::Duration;
+//!
+//! This file has the checks, the questions and the requests; `operations/pairing.rs` has the procedures.
 
 use futures::future::try_join_all;
 use serde_json::{Map, Value};
 
 use super::unknown_site;
 use crate::change::cluster_session::ClusterSession;
-use crate::change::waiter::{Look, Waiter};
+use crate::change::own_run::{OwnRun, PhaseError};
 use crate::gather::other_site::{FarCluster, state_of};
 use crate::gather::server_health;
 use crate::{CtlError, Exit};
 use pgherd_answers::view::ClusterTiming;
-use pgherd_cluster::sites::{OtherSite, SITES, SiteRecord};
+use pgherd_cluster::operations::order::Order;
+use pgherd_cluster::sites::contact::SiteState;
+use pgherd_cluster::sites::{OtherSite, SiteRecord};
 use pgherd_cluster::{ClusterView, Member, MemberName, Version};
 use pgherd_config::{Dynamic, second_site};
 use pgherd_dcs::Dcs as _;
 use pgherd_io::random;
 use pgherd_io::tls::host_files::HostFiles;
-
-/// How long the agents may take to act on a new record.
-const NOTICE_LIMIT: Duration = Duration::from_secs(15);
+use pgherd_operations::pairing::adoption::{NewSite, SiteAdoption};
+use pgherd_operations::pairing::removal::SiteRemoval;
+use pgherd_operations::pairing::{PairingPorts, SiteRole};
 
 /// Checks that this cluster can get the site `new`. Returns the name of its own site.
 pub(crate) async fn check(
@@ -53,23 +55,57 @@ fn config_of(view: &ClusterView) -> Result<(&Map<String, Value>, Version), CtlEr
     stored.ok_or_else(|| CtlError::new("the cluster has no dynamic configuration"))
 }
 
-/// Changes the dynamic configuration of this site, or of the `far` one, unless it has changed since `view`.
-async fn change(
-    session: &ClusterSession<'_>,
-    far: Option<&FarCluster>,
-    view: &ClusterView,
-    edit: impl FnOnce(&Map<String, Value>) -> Map<String, Value>,
-) -> Result<(), CtlError> {
-    let (document, version) = config_of(view)?;
-    let document = edit(document);
-    let is_written = match far {
-        None => session.write_config("change of the sites", &document, version).await?,
-        Some(far) => {
-            let failed = "could not write the configuration of the other site".to_owned();
-            session.context().write_dcs(failed, far.dcs.write_config(&document, Some(version))).await?
-        }
-    };
-    if is_written { Ok(()) } else { Err(CtlError::new("the settings have just changed").next("repeat the command")) }
+/// This cluster, and the standby site unless that is lost.
+struct SiteRequests<'a> {
+    session: &'a ClusterSession<'a>,
+    standby: Option<&'a FarCluster>,
+}
+
+impl SiteRequests<'_> {
+    fn standby(&self) -> Result<&FarCluster, CtlError> {
+        self.standby.ok_or_else(|| CtlError::new("the other site does not answer"))
+    }
+}
+
+impl PairingPorts for SiteRequests<'_> {
+    type Error = PhaseError;
+
+    async fn read(&mut self, site: SiteRole) -> Result<ClusterView, PhaseError> {
+        Ok(match site {
+            SiteRole::Writer => self.session.load().await?,
+            SiteRole::Standby => {
+                let failed = "could not read the other site".to_owned();
+                ClusterView::clone(&*self.session.context().call_dcs(failed, self.standby()?.dcs.load()).await?)
+            }
+        })
+    }
+
+    async fn write(
+        &mut self,
+        site: SiteRole,
+        view: &ClusterView,
+        document: Map<String, Value>,
+    ) -> Result<(), PhaseError> {
+        let (session, (_, version)) = (self.session, config_of(view)?);
+        let is_written = match site {
+            SiteRole::Writer => session.write_config("change of the sites", &document, version).await?,
+            SiteRole::Standby => {
+                let failed = "could not write the configuration of the other site".to_owned();
+                session.context().write_dcs(failed, self.standby()?.dcs.write_config(&document, Some(version))).await?
+            }
+        };
+        let error = || CtlError::new("the settings have just changed").next("repeat the command");
+        Ok(is_written.then_some(()).ok_or_else(error)?)
+    }
+
+    async fn state(&mut self, member: &Member) -> Result<Option<SiteState>, PhaseError> {
+        Ok(state_of(self.session.context(), member).await?)
+    }
+
+    async fn has_slot(&mut self, writer: &ClusterView, slot: &str) -> Option<bool> {
+        let report = server_health::ask_leader(self.session.context(), writer).await.ok()??;
+        Some(report.health.slots.iter().any(|it| it.name == slot))
+    }
 }
 
 /// Why the cluster `far` cannot be the second site of the one with `view`.
@@ -85,59 +121,52 @@ fn misfit(view: &ClusterView, far: &ClusterView, settings: &Dynamic) -> Option<S
     Some(format!("both clusters have a member {}; give one of them another `name`", twin.name))
 }
 
-/// Makes the standby cluster with a member at `api_url` the site `new`. It keeps its data and its slot.
-pub(crate) async fn adopt(
-    session: &ClusterSession<'_>,
-    view: &ClusterView,
-    [here, new]: [&str; 2],
-    api_url: String,
-) -> Result<Exit, CtlError> {
-    let far = FarCluster::at(session.context(), new, vec![api_url.clone()]).await?;
-    let settings = Dynamic::from_document(config_of(&far.view)?.0).0;
-    let refused = |why| CtlError::new(format!("the cluster at {api_url} has not become site {new}")).because(why);
-    misfit(view, &far.view, &settings).map_or(Ok(()), |why| Err(refused(why)))?;
-    check_agents(session, &far.view).await?;
-    let mut standby = OtherSite::of(new, &far.view, settings.ttl.as_secs());
+/// The records with which the cluster `far` becomes the site `new`. It keeps its slot.
+fn new_records(view: &ClusterView, far: &ClusterView, [here, new]: [&str; 2]) -> Result<[SiteRecord; 2], String> {
+    let settings = Dynamic::from_document(config_of(far).map_err(|error| error.to_string())?.0).0;
+    misfit(view, far, &settings).map_or(Ok(()), Err)?;
+    let mut standby = OtherSite::of(new, far, settings.ttl.as_secs());
     let slot = settings.standby_cluster.as_ref().and_then(|section| section.primary_slot_name.as_deref());
     standby.slot = slot.map_or(standby.slot, |name| MemberName::from(name).slot_name());
     let writer = OtherSite::of(here, view, ClusterTiming::of(view).ttl.as_secs());
-    let [own, theirs] = SiteRecord::pair(&random::short_id(), writer, standby);
-    // Alone, the record of the standby site changes nothing, and the same command replaces it.
-    change(session, Some(&far), &far.view, |document| theirs.applied_to(document)).await?;
-    change(session, None, view, |document| own.applied_to(document)).await?;
-    let Err(error) = wait_for_exchange(session, [view, &far.view]).await else {
-        return session.result(&format!("Site {here} writes, and site {new} follows it.")).map(|()| Exit::Done);
-    };
-    // A writer that cannot ask the other site would stay closed after its next power failure.
-    // A member lets a client remove a record only by a write that changes nothing else.
-    let (before, mut far_before) = (config_of(view)?.0, settings.document.clone());
-    far_before.shift_remove(SITES);
-    change(session, None, &session.load().await?, |document| own.removed_from(document)).await?;
-    change(session, None, &session.load().await?, |_| before.clone()).await?;
-    for earlier in [None, Some(far_before)] {
-        let far = FarCluster::at(session.context(), new, vec![api_url.clone()]).await?;
-        change(session, Some(&far), &far.view, |it| earlier.unwrap_or_else(|| theirs.removed_from(it))).await?;
-    }
-    let next = "all members need the same login of the REST API, and must reach and trust those of the other cluster";
-    Err(refused(error.to_string()).next(next))
+    Ok(SiteRecord::pair(&random::short_id(), writer, standby))
 }
 
-/// Waits until each leader gets answers from the other one, and the standby site streams.
-async fn wait_for_exchange(session: &ClusterSession<'_>, views: [&ClusterView; 2]) -> Result<(), CtlError> {
-    let look = async || {
-        for leader in views.into_iter().filter_map(ClusterView::leader_member) {
-            let state = state_of(session.context(), leader).await?.unwrap_or_default();
-            let why = match state.report.failure {
-                Some(why) => format!("{} gets no answer from {why}", leader.name),
-                None if state.contact.confirmed_ago_ms.is_none() => format!("{} gets no answer", leader.name),
-                None if !state.report.is_streaming => "its leader does not stream from the leader here".to_owned(),
-                None => continue,
-            };
-            return Ok(Look::NotYet(Err(CtlError::new(why))));
-        }
-        Ok(Look::Done(()))
+/// Makes the standby cluster with a member at `api_url` the site `new`. It keeps its data. `here`: as for [`check`].
+pub(crate) async fn adopt(
+    session: &ClusterSession<'_>,
+    view: &ClusterView,
+    here: Option<&str>,
+    new: &str,
+    api_url: String,
+) -> Result<Exit, CtlError> {
+    // An interrupted command may have written both records.
+    let known = SiteRecord::of(view).filter(|record| record.writes() && record.other.name == new);
+    let here = match &known {
+        Some(record) => record.here.clone(),
+        None => check(session, view, here, new).await?,
     };
-    Waiter::default().until(NOTICE_LIMIT, look).await
+    let far = FarCluster::at(session.context(), new, vec![api_url.clone()]).await?;
+    let records = match (known, SiteRecord::of(&far.view)) {
+        (Some(own), Some(theirs)) if own.id == theirs.id => Ok([own, theirs]),
+        (Some(_), _) => {
+            Err(format!("site {here} has another site of this name; see: pgherdctl list {}", session.cluster))
+        }
+        (None, _) => new_records(view, &far.view, [&here, new]),
+    };
+    let refused = |why| CtlError::new(format!("the cluster at {api_url} has not become site {new}")).because(why);
+    let [own, theirs] = records.map_err(refused)?;
+    check_agents(session, &far.view).await?;
+    let procedure = SiteAdoption {
+        ports: &mut SiteRequests { session, standby: Some(&far) },
+        cluster: session.cluster,
+        writer: NewSite { before: view.clone(), record: own },
+        standby: NewSite { before: ClusterView::clone(&far.view), record: theirs },
+    };
+    let terms = session.terms(view, Vec::new()).await?;
+    let end =
+        OwnRun::open(session, &Order::AdoptSite { site: new.to_owned() }, &terms).await?.carry_out(procedure).await?;
+    session.result(&format!("Site {here} writes, and site {new} follows it.")).map(|()| end)
 }
 
 /// The record from which `site` may be removed.
@@ -165,35 +194,6 @@ fn record_without(view: &ClusterView, cluster: &str, site: &str, command: &str) 
         Some(record) => Err(unknown_site(site, &record)),
         None => Err(CtlError::new(format!("cluster {cluster} has no site {site}")).with_exit(Exit::NotFound)),
     }
-}
-
-/// Waits until the leader has neither the record nor the slot of a site.
-async fn await_removal(
-    session: &ClusterSession<'_>,
-    view: &ClusterView,
-    leader: &Member,
-    site: &OtherSite,
-) -> Result<(), CtlError> {
-    let (context, cluster, OtherSite { name, slot, .. }) = (session.context(), session.cluster, site);
-    let look = async || {
-        let error = match (state_of(context, leader).await, server_health::ask_leader(context, view).await?) {
-            (Ok(None), Some(report)) if report.health.slots.iter().all(|it| it.name != *slot) => {
-                return Ok(Look::Done(()));
-            }
-            (Ok(None), Some(_)) => {
-                let drop =
-                    format!("pgherdctl query {cluster} -c \"SELECT pg_catalog.pg_drop_replication_slot('{slot}')\"");
-                let error = CtlError::new(format!("site {name} is removed, but slot {slot} still keeps WAL for it"));
-                error.with_exit(Exit::Partly).next(format!("when no server uses it any more: {drop}"))
-            }
-            (Ok(_) | Err(_), _) => {
-                let error = CtlError::new(format!("{} has not confirmed the removal of site {name}", leader.name));
-                error.with_exit(Exit::Unknown).next(format!("pgherdctl list {cluster}"))
-            }
-        };
-        Ok(Look::NotYet(Err(error)))
-    };
-    Waiter::default().until(NOTICE_LIMIT, look).await
 }
 
 /// `leave --site`, or `forget --site` for a site that `is_lost`.
@@ -237,23 +237,19 @@ pub(crate) async fn separate(
         return session.result(&format!("Would remove site {site}")).map(|()| Exit::Done);
     }
     context.confirm(&format!("Remove site {site}?"), is_forced).await?;
-    session.record_for_site().await?;
-    if let Some((far, theirs)) =
-        far.as_ref().and_then(|far| Some((far, SiteRecord::of(&far.view).filter(|it| it.id == record.id)?)))
-    {
-        if theirs.writes() {
-            return Err(
-                CtlError::new(format!("site {site} takes itself for the writer")).next("pgherdctl runbook link-down")
-            );
-        }
-        change(session, Some(far), &far.view, |document| theirs.removed_from(document)).await?;
+    let standby =
+        far.as_ref().and_then(|far| Some((&*far.view, SiteRecord::of(&far.view).filter(|it| it.id == record.id)?)));
+    if standby.as_ref().is_some_and(|(_, theirs)| theirs.writes()) {
+        return Err(
+            CtlError::new(format!("site {site} takes itself for the writer")).next("pgherdctl runbook link-down")
+        );
     }
-    // The leader drops the slot at once only if no standby uses it.
-    let is_unused =
-        async || state_of(context, leader).await.is_ok_and(|it| it.is_none_or(|it| it.report.retained_bytes.is_some()));
-    Waiter::default().until_true(NOTICE_LIMIT, is_unused).await;
-    change(session, None, &view, |document| record.removed_from(document)).await?;
-    await_removal(session, &view, leader, &record.other).await?;
+    session.record_for_site().await?;
+    let (order, terms) =
+        (Order::RemoveSite { site: site.to_owned(), is_lost }, session.terms(&view, Vec::new()).await?);
+    let ports = &mut SiteRequests { session, standby: far.as_ref() };
+    let procedure = SiteRemoval { ports, cluster, writer: &view, record: &record, standby };
+    OwnRun::open(session, &order, &terms).await?.carry_out(procedure).await?;
     session.result(&format!(
         "Site {site} is removed. Its hosts still have the cluster's passwords and keys; to replace them: pgherdctl \
          rotate authority {cluster}"

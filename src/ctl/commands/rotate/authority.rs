@@ -204,7 +204,7 @@ async fn confirm(
         session.message(&format!("These logins are revoked, unless --keep-login names them: {}", listed(revoked)))?;
     }
     if upgrade_record(view).is_some_and(|upgrade| !upgrade.is_settled(view.system_id().as_ref())) {
-        session.warn("data from before the last upgrade keep the old passwords, so `upgrade --back` may not work")?;
+        session.warn("data from before the last upgrade keep the old passwords, so this ends `upgrade --back`")?;
     }
     let leader = server_health::ask_leader(session.context(), view).await?;
     let slots = leader.into_iter().filter_map(|report| report.health.logical_slots).flatten();

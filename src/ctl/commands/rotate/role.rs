@@ -41,17 +41,15 @@ impl RoleOnLeader {
             error.next("nothing was changed; log in as a superuser: set PGUSER, and PGPASSWORD or ~/.pgpass")
         };
         let (has_groups, mut opened) = (context.groups() != Groups::Plain, QuietConnection::open(&login).await);
-        // An interrupted change may have reached only some groups.
-        if opened.is_err() && has_groups && login.target.user == role {
+        // The operator's own password may be the one that this command, or an interrupted one, has changed.
+        if opened.is_err() && login.target.user == role {
             login.target.password = Some(new.clone());
             opened = QuietConnection::open(&login).await.or(opened);
         }
         let mut connection = opened.map_err(failed)?;
-        let query = format!("SELECT rolpassword FROM pg_catalog.pg_authid WHERE rolname = {}", escape_literal(role));
-        let Some(value) = connection.run(&query).await.map_err(failed)?.pop() else {
-            return Err(
-                CtlError::new(format!("PostgreSQL of {} has no role {role}", leader.name)).with_exit(Exit::NotFound)
-            );
+        let Some(value) = connection.run(&verifier_query(role)).await.map_err(failed)?.pop() else {
+            return Err(CtlError::new(format!("PostgreSQL of {} has no role {role}, or is no primary", leader.name))
+                .with_exit(Exit::NotFound));
         };
         let stored = match has_groups {
             true => StoredLogin::find_all(&mut connection, login, role).await.map_err(failed)?,
@@ -66,11 +64,21 @@ impl RoleOnLeader {
     }
 }
 
+/// Returns no row on a standby.
+fn verifier_query(role: &str) -> String {
+    let role = escape_literal(role);
+    format!(
+        "SELECT rolpassword FROM pg_catalog.pg_authid WHERE rolname = {role} AND NOT pg_catalog.pg_is_in_recovery()"
+    )
+}
+
 /// A role on the leader, or on those of all groups.
 pub(super) struct SharedRole {
     role: String,
     /// The coordinator's is the first.
     leaders: Vec<RoleOnLeader>,
+    /// What this command has stored as the new password.
+    verifier: Option<Secret>,
 }
 
 impl SharedRole {
@@ -85,7 +93,40 @@ impl SharedRole {
         for leader in sharing_leaders(view).map_err(|text| CtlError::new(text).next("see `list`"))? {
             leaders.push(RoleOnLeader::find(context, leader, role, new).await?);
         }
-        Ok(Self { role: role.to_owned(), leaders })
+        Ok(Self { role: role.to_owned(), leaders, verifier: None })
+    }
+
+    pub(super) fn name(&self) -> &str {
+        &self.role
+    }
+
+    /// Whether the leaders of `view` have what [`Self::set_password`] has stored. If a leader has changed or a
+    /// connection has ended, it connects again; after that, the old password cannot be restored.
+    pub(super) async fn has_password(
+        &mut self,
+        context: &Context<'_>,
+        view: &ClusterView,
+        new: &Secret,
+    ) -> Result<bool, CtlError> {
+        let present = sharing_leaders(view).map_err(CtlError::new)?;
+        let wanted = self.verifier.as_ref().map(Secret::reveal);
+        for (known, leader) in self.leaders.iter_mut().zip(present) {
+            let read = match known.leader == leader.name {
+                true => known.connection.run(&verifier_query(&self.role)).await.unwrap_or_default().pop(),
+                false => None,
+            };
+            let stored = match read {
+                Some(value) => Some(Secret::new(value.str())),
+                None => {
+                    *known = RoleOnLeader::find(context, leader, &self.role, new).await?;
+                    known.old.clone()
+                }
+            };
+            if stored.as_ref().map(Secret::reveal) != wanted {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     /// Fails if there are workers at which the coordinator cannot log in as this role, which must be a superuser.
@@ -142,6 +183,7 @@ impl SharedRole {
             changes.push((connection, statement(&self.role, verifier.as_ref().or(old.as_ref()))));
             changes.extend(stored.iter_mut().filter_map(|stored| stored.change(&self.role, password)));
         }
+        self.verifier = verifier;
         commit_together(changes).await
     }
 }

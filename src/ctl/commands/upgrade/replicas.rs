@@ -1,6 +1,5 @@
 //! The part of the replicas in an upgrade: whether the new version would run on their hosts, and whether it does.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::request;
@@ -10,9 +9,10 @@ use crate::gather::operations::upgrade_state;
 use crate::{CtlError, Exit};
 use pgherd_answers::view::ClusterTiming;
 use pgherd_api::Client;
+use pgherd_cluster::furthest_copies::FurthestCopies;
 use pgherd_cluster::operations::refusal::RefusalCode;
 use pgherd_cluster::upgrade::{AcceptedUpgrade, UpgradeObstacle, UpgradeOrder, UpgradeOutcome};
-use pgherd_cluster::{ClusterView, Member, MemberName, MemberReport};
+use pgherd_cluster::{ClusterView, Member, MemberName};
 
 /// Time between two requests for the state of the upgrade.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -89,8 +89,7 @@ pub(super) async fn until_followed(
 ) -> Result<Vec<MemberName>, CtlError> {
     let _progress = session.progress(&format!("waiting until the replicas have PostgreSQL {to}"));
     let client = session.client()?;
-    // A copy that fails and begins again is no progress.
-    let mut furthest = BTreeMap::new();
+    let mut furthest = FurthestCopies::default();
     let look = async || {
         let view = match session.load().await {
             Ok(view) => view,
@@ -98,12 +97,8 @@ pub(super) async fn until_followed(
         };
         let behind = behind(&client, before, to).await;
         let mut is_copying = false;
-        for name in &behind {
-            let copying = view.member(name).and_then(|now| MemberReport::of(&now.data).copying);
-            let now = copying.map(|it| (it.percent, it.bytes));
-            let known = furthest.entry(name.clone()).or_default();
-            is_copying |= now > *known;
-            *known = now.max(*known);
+        for member in behind.iter().filter_map(|name| view.member(name)) {
+            is_copying |= furthest.advances(member);
         }
         Ok(match (behind.is_empty(), is_copying) {
             (true, _) => Look::Done(behind),

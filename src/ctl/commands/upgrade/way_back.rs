@@ -1,24 +1,27 @@
 //! `upgrade --back` returns to the data from before an upgrade, and `upgrade --finish` deletes them.
 
-use std::time::Duration;
-
-use serde_json::json;
+use serde_json::{Map, Value, json};
 
 use super::{UpgradeArgs, replicas, request};
 use crate::change::cluster_session::ClusterSession;
 use crate::change::confirm::confirm_by_name;
 use crate::change::follow::Follower;
+use crate::change::own_run::{OwnRun, PhaseError};
 use crate::gather::server_health;
 use crate::plan::upgrade::{WayBack, last_upgrade, way_back, way_out};
 use crate::{Context, CtlError, Exit};
-use pgherd_answers::view::{ClusterTiming, Mode, ServerReport, ServerReports, stranded_upgrade, upgrade_record};
+use pgherd_answers::view::{Mode, ServerReport, ServerReports, stranded_upgrade, upgrade_record};
+use pgherd_api::Client;
 use pgherd_api::server_health::ServerHealth;
+use pgherd_cluster::operations::order::Order;
+use pgherd_cluster::operations::running::{Run, RunResult};
+use pgherd_cluster::rotation::RotationOrder;
 use pgherd_cluster::upgrade::{UPGRADE, UpgradeOrder, UpgradeRecord};
-use pgherd_cluster::{ClusterView, FailoverKey, MemberName, MemberReport, Role};
-use pgherd_config::generate::map_at;
+use pgherd_cluster::{ClusterView, FailoverKey, Member, MemberName, MemberReport, Version};
+use pgherd_operations::way_back::{SUBSCRIPTION_WORKERS, VersionReturn, WayBackPlan, WayBackPorts};
 
-/// How much longer than `ttl` the old version may take to accept writes.
-const START_MARGIN: Duration = Duration::from_secs(60);
+/// What the members go on with after Ctrl-C.
+const ORDER: &str = "return to the old version";
 
 /// Runs `upgrade --back`. Once ordered, the members do everything, so the same command only waits again.
 pub(super) async fn back(
@@ -34,89 +37,132 @@ pub(super) async fn back(
         None => last_upgrade(cluster, view)?,
     };
     let confirmed = context.typed_name(args.cluster.given(), args.confirm.as_deref())?;
-    let follower = Follower::new(session, view);
     if Mode::of(view.config_document()).is_paused {
         let error = CtlError::new("in maintenance mode, no agent stops or starts its PostgreSQL");
         return Err(error.next(format!("pgherdctl resume {cluster}")));
     }
-    let home = match upgrade.back_to.clone().filter(|_| stranded.is_none()) {
+    let ordered = upgrade.back_to.clone().filter(|_| stranded.is_none());
+    let home = match ordered.clone() {
+        Some(home) if context.extended.dry_run => {
+            return session.result(&format!("Would wait until {home} leads, as is ordered")).map(|()| Exit::Done);
+        }
         Some(home) => home,
         None => {
             let WayBack { home, cost } = match stranded {
                 Some(_) => way_out(cluster, view)?,
                 None => way_back(cluster, view, &upgrade, &old_data(context, session, view).await?, &context.ui.now())?,
             };
+            check_passwords(session, &upgrade).await?;
             session.message(&cost)?;
             if context.extended.dry_run {
                 session.result(&format!("Would let {home} lead with the data from before the upgrade"))?;
                 return Ok(Exit::Done);
             }
             confirm_by_name(context, cluster, confirmed, "downgrade").await?;
-            order(session, view, &upgrade, &home).await?;
             home
         }
     };
-    if stranded.is_some() {
-        fail_over(session, view, &home).await?;
-    }
-    conclude(session, view, follower, &upgrade, &home).await
+    let is_ordered = ordered.is_some();
+    carry_out(session, &WayBackPlan { cluster: cluster.to_owned(), before: view.clone(), upgrade, home, is_ordered })
+        .await
 }
 
-const UNKNOWN: &str = "the way back is ordered, and it is not known how far the members have come";
-
-/// Lets a replica with the old version take over, when the member with the new one has given the leader key up.
-async fn fail_over(session: &ClusterSession<'_>, view: &ClusterView, home: &MemberName) -> Result<(), CtlError> {
-    // If `pg_upgrade` is still running and fails, the same member leads with the old version again.
-    let is_decided = |view: &ClusterView| view.is_unlocked() || stranded_upgrade(view).is_none();
-    if !session.until(ClusterTiming::of(view).ttl + START_MARGIN, UNKNOWN, is_decided).await?.is_unlocked() {
+/// The old data have the passwords from before the upgrade. Without those, the agents cannot log in, and none leads.
+async fn check_passwords(session: &ClusterSession<'_>, upgrade: &UpgradeRecord) -> Result<(), CtlError> {
+    let is_since = |at_ms: i64| upgrade.old_until_ms().is_some_and(|until_ms| at_ms > until_ms);
+    let replaces_all = |run: &&Run| {
+        let has_no_effect =
+            run.outcome.as_ref().is_some_and(|it| matches!(it.result, RunResult::Failed | RunResult::Cancelled));
+        run.command == Order::RotateAuthority(RotationOrder::default()).facts().command
+            && is_since(run.at_ms)
+            && !has_no_effect
+    };
+    if let Some(run) = session.runs().await?.iter().find(replaces_all) {
+        let why = format!("{} has replaced the passwords, so no agent could log in to the old data", run.title());
+        let next = format!("with backups: pgherdctl clone {} NEW --to-name before-upgrade-…", session.cluster);
+        return Err(CtlError::new("nothing was changed").because(why).next(next));
+    }
+    let operations = session.operations().await?;
+    let Some(rotation) = operations.iter().find(|it| it.command == "rotate" && is_since(it.at_ms)) else {
         return Ok(());
-    }
-    let request = FailoverKey { candidate: Some(home.clone()), ..FailoverKey::default() };
-    let error = || CtlError::new("the request for the failover could not be written").next("repeat this command");
-    session.write_failover(&request).await?.then_some(()).ok_or_else(error)
+    };
+    session.warn(&format!(
+        "operation {} (rotate) may have changed the password of a database user since the upgrade. If so, the members \
+         need the old password in their files again, or none will lead or follow",
+        rotation.id
+    ))
 }
 
-/// Waits until all members of `before` have the old version.
-async fn conclude(
-    session: &ClusterSession<'_>,
-    before: &ClusterView,
-    mut follower: Follower,
-    upgrade: &UpgradeRecord,
-    home: &MemberName,
-) -> Result<Exit, CtlError> {
-    let (cluster, limit) = (session.cluster, ClusterTiming::of(before).ttl + START_MARGIN);
-    let leads = |view: &ClusterView| {
-        let is_writable = view.leader_member().is_some_and(|it| it.is_running() && it.role() == Some(Role::Primary));
-        is_writable && view.system_id().as_ref() == Some(&upgrade.from_id)
-    };
-    let after = follower.during(session, session.until(limit, UNKNOWN, leads)).await?;
-    let version = match after.leader_member().filter(|_| leads(&after)) {
-        Some(leader) => replicas::working_version(&session.client()?, leader).await,
-        None => None,
-    };
-    let Some(version) = version else {
-        let error = CtlError::new(format!("the way back is ordered, but {home} does not lead yet"));
-        return Err(error.with_exit(Exit::Unknown).next(format!("pgherdctl explain {cluster}")));
-    };
-    session.completed(ORDER);
-    session.result(&format!("Cluster {cluster} has the data and the version from before its upgrade"))?;
-    let behind = replicas::until_followed(session, before, version).await?;
-    if behind.is_empty() {
-        follower.until_whole(session).await?;
+async fn carry_out(session: &ClusterSession<'_>, plan: &WayBackPlan) -> Result<Exit, CtlError> {
+    let (client, follower) = (session.client()?, Follower::new(session, &plan.before));
+    let mut ports = WayBackRequests { session, client, follower, behind: None };
+    let terms = session.terms(&plan.before, Vec::new()).await?;
+    let run = OwnRun::open(session, &Order::ReturnToOldVersion, &terms).await?;
+    let end = run.carry_out(VersionReturn::new(&mut ports, plan)).await;
+    let Some(behind) = ports.behind.take() else { return end };
+    if end.is_ok() {
+        ports.follower.until_whole(session).await?;
     }
-    if !upgrade.subscriptions.is_empty() {
+    if !plan.upgrade.subscriptions.is_empty() {
         session.warn(&format!(
             "no subscription runs. Empty their tables and create them again ({}); then: pgherdctl edit-config {cluster} \
              --force -p {SUBSCRIPTION_WORKERS}=null && pgherdctl restart {cluster} --force",
-            upgrade.subscriptions.join(", ")
+            plan.upgrade.subscriptions.join(", "),
+            cluster = session.cluster
         ))?;
     }
-    replicas::report_behind(session, &behind, "old")?;
-    Ok(if behind.is_empty() { Exit::Done } else { Exit::Partly })
+    match end {
+        Err(error) if error.exit() == Exit::Partly => {
+            replicas::report_behind(session, &behind, "old").map(|()| Exit::Partly)
+        }
+        end => end,
+    }
 }
 
-/// With 0, no subscription runs.
-const SUBSCRIPTION_WORKERS: &str = "max_logical_replication_workers";
+struct WayBackRequests<'a> {
+    session: &'a ClusterSession<'a>,
+    client: Client,
+    follower: Follower,
+    /// The members that did not follow at the last look; `None`: the old version was never seen to lead.
+    behind: Option<Vec<MemberName>>,
+}
+
+impl WayBackPorts for WayBackRequests<'_> {
+    type Error = PhaseError;
+
+    async fn look(&mut self) -> Result<ClusterView, String> {
+        let view = self.session.load().await.map_err(|error| PhaseError::from(error).to_string())?;
+        // The wait is more important than a closed stderr.
+        let _ = self.follower.report(self.session, &view);
+        Ok(view)
+    }
+
+    async fn write_config(&mut self, document: &Map<String, Value>, version: Version) -> Result<(), PhaseError> {
+        let error =
+            || CtlError::new("the configuration was changed at the same time, and nothing was done").next("try again");
+        Ok(self.session.write_config(ORDER, document, version).await?.then_some(()).ok_or_else(error)?)
+    }
+
+    async fn fail_over(&mut self, candidate: &MemberName) -> Result<(), PhaseError> {
+        let request = FailoverKey { candidate: Some(candidate.clone()), ..FailoverKey::default() };
+        let error = || CtlError::new("the request for the failover could not be written").next("repeat this command");
+        Ok(self.session.write_failover(&request).await?.then_some(()).ok_or_else(error)?)
+    }
+
+    async fn working_version(&mut self, member: &Member) -> Option<u32> {
+        replicas::working_version(&self.client, member).await
+    }
+
+    fn sees_old_version(&mut self, behind: &[MemberName]) {
+        if self.behind.replace(behind.to_vec()).is_none() {
+            let cluster = self.session.cluster;
+            self.session.completed(ORDER);
+            // The wait for the replicas is more important than a closed stdout.
+            let _ =
+                self.session.result(&format!("Cluster {cluster} has the data and the version from before its upgrade"));
+        }
+    }
+}
 
 /// What the members say about their old data. Of one whose PostgreSQL does not run, nothing else is known.
 async fn old_data(
@@ -135,34 +181,6 @@ async fn old_data(
         }
     }
     Ok(reports)
-}
-
-/// What the members go on with after Ctrl-C.
-const ORDER: &str = "return to the old version";
-
-/// Names the member with the old data in the dynamic configuration.
-async fn order(
-    session: &ClusterSession<'_>,
-    before: &ClusterView,
-    upgrade: &UpgradeRecord,
-    home: &MemberName,
-) -> Result<(), CtlError> {
-    // The operator may have taken long to answer.
-    let view = session.load().await?;
-    let state = |view: &ClusterView| (view.system_id(), upgrade_record(view).map(|it| (it.to_id, it.back_to)));
-    let (is_same, later) = (state(&view) == state(before), upgrade_record(&view).and_then(|it| it.later));
-    if let Some((version, mut document)) = view.config.and_then(|key| Some((key.version, key.document?))) {
-        document
-            .insert(UPGRADE.to_owned(), json!(UpgradeRecord { back_to: Some(home.clone()), later, ..upgrade.clone() }));
-        if !upgrade.subscriptions.is_empty() {
-            // The old data cannot be changed before they lead, and then their subscriptions would go on at once.
-            map_at(&mut document, &["postgresql", "parameters"]).insert(SUBSCRIPTION_WORKERS.to_owned(), json!(0));
-        }
-        if is_same && session.write_config(ORDER, &document, version).await? {
-            return Ok(());
-        }
-    }
-    Err(CtlError::new("the configuration was changed at the same time, and nothing was done").next("try again"))
 }
 
 /// Runs `upgrade --finish`.

@@ -122,6 +122,37 @@ async fn shards_move_without_an_error() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "release: needs Citus"]
+async fn a_move_begins_again_after_a_failover_of_its_source() {
+    let mut groups = configured(Pgherd, &[0, 1, 1, 2]);
+    groups.start(0..3).await;
+    groups.run("SET citus.shard_count = 2; CREATE TABLE t (id int PRIMARY KEY); SELECT create_distributed_table('t', 'id')").await;
+    groups.run("INSERT INTO t SELECT generate_series(1, 1000)").await;
+    groups.start([3]).await;
+    groups.wait_whole().await;
+    // Without the target's launcher, the move waits for its subscription.
+    let launcher = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'logical replication launcher'";
+    let launcher = groups.sql(3, DATABASE, launcher).await.unwrap()[0].parse().unwrap();
+    signal(launcher, "STOP");
+    let started = groups.expect("group rebalance --yes --no-wait", 0, "Started").await;
+    let is_subscribed =
+        async || groups.sql(3, DATABASE, "SELECT subenabled FROM pg_subscription").await == Ok(vec!["t".into()]);
+    groups.cluster.until("the subscription is enabled", LIMIT, is_subscribed).await;
+    let source = groups.leader(1).await.unwrap();
+    groups.kill(source);
+    groups.cluster.until("the failover", LIMIT, async || groups.leader(1).await.is_some()).await;
+    signal(launcher, "CONT");
+    groups.cluster.start(source);
+    let has_moved = async || groups.group_list()["groups"][2]["shards"] == 1;
+    groups.cluster.until("the shard has moved", 2 * LIMIT, has_moved).await;
+    let attach = started.split_once("pgherdctl ").unwrap().1.lines().next().unwrap();
+    groups.expect(attach, 0, "the shards are balanced").await;
+    assert!(groups.cluster.log(0).contains("the move begins again"));
+    groups.wait_whole().await;
+    assert_eq!(groups.run("SELECT count(*) FROM t").await, ["1000"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "release: needs Citus"]
 async fn a_cluster_moves_from_patroni_and_back_under_load() {
     let mut groups = configured(Patroni, &[0, 0, 1, 1]);
     groups.start(0..4).await;
