@@ -2,6 +2,7 @@
 //! PostgreSQL and etcd are a few lines here: a cluster has a leader while a majority of its voters is together.
 //! `FLEETS=0..100000 cargo test -p pgherd-simulator fleet::` runs other seeds.
 
+pub(crate) mod founder;
 mod world;
 
 use std::ops::Range;

@@ -1,74 +1,49 @@
-//! The real procedures, runner and queue beside the real loop. Each order meets each fault in each of its phases, and
-//! is then given again. What `op show` says must be what the simulated servers have.
+//! The real procedures, runner and queue beside the real loop. [`table`] has the faults in each phase; this file has
+//! the orders, what they promise, and how they meet each other.
 
 use std::time::Duration;
 
 use pgherd::cluster::operations::order::{Order, OrderTerms};
-use pgherd::cluster::operations::running::{RunResult, SILENCE};
+use pgherd::cluster::operations::running::RunResult;
 use pgherd::ctl::view::{OperationState, is_expected};
 use serde_json::{Value, json};
-use tokio::time::Instant;
 
 use crate::seeds::in_paused_time;
 use crate::simulation::SimResult;
 
 mod client;
+mod groups;
 mod host;
+mod links;
+mod password;
+mod replicated;
 mod rotation;
+mod shards;
 mod stage;
+mod table;
+mod way_back;
 
 use stage::Stage;
+use table::Fault;
 
 /// The orders that can meet each other, as [`order`] names them.
-const ORDERS: [&str; 10] =
-    ["create", "verify", "expire", "drill", "recover", "restore", "upgrade", "roll", "leave", "rotate"];
+const ORDERS: [&str; 11] =
+    ["create", "verify", "expire", "drill", "recover", "restore", "upgrade", "roll", "leave", "rotate", "password"];
 
 /// `leave` is for the leader, so that it has all phases.
 fn order(name: &str, stage: &Stage) -> Order {
     let body = match name {
         "rotate" => return rotation::order(stage),
+        "password" | "unused_password" => return Order::RotatePassword,
+        "way_back" => return Order::ReturnToOldVersion,
+        "rebalance" => json!({"do": "move_shards"}),
+        "drain" => json!({"do": "move_shards", "drain": shards::DRAINED}),
+        "create_link" | "cut_over" | "repair_link" => json!({"do": name, "link": "app"}),
         "rehearse" => json!({"do": "upgrade", "to": 18, "rehearse": true}),
         "upgrade" => json!({"do": name, "to": 18}),
         _ => json!({"do": name, "tables": ["t"], "into": "old", "member": stage.sim.name(stage.sim.leader().unwrap())}),
     };
     serde_json::from_value(body).unwrap()
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fault {
-    /// The leader's agent is killed, and started again at once.
-    Agent,
-    /// The leader's host is down until another member leads, if one may.
-    Host,
-    /// The leader is cut off from the DCS and the other members for that time.
-    Partition,
-    Switchover,
-    Cancel,
-    /// `pgherdctl` is killed. An agent's run has none that it needs, unless it is held.
-    Client,
-}
-
-impl Fault {
-    const ALL: [Self; 6] = [Self::Agent, Self::Host, Self::Partition, Self::Switchover, Self::Cancel, Self::Client];
-
-    /// Returns whether a cancellation is accepted.
-    async fn inject(self, stage: &mut Stage, id: &str) -> SimResult<bool> {
-        stage.until("a leader", |stage| stage.sim.leader().is_some()).await?;
-        let leader = stage.sim.leader().unwrap();
-        match self {
-            Self::Agent => stage.sim.kill_agent(leader),
-            Self::Host => stage.sim.members[leader].power_off(),
-            Self::Partition => stage.sim.isolate(leader, true),
-            Self::Switchover => stage.sim.request_failover(&json!({"leader": stage.sim.name(leader)})),
-            Self::Cancel => return Ok(stage.cancel(id).await),
-            Self::Client => stage.clients.clear(),
-        }
-        let is_long = matches!(self, Self::Host | Self::Partition);
-        stage.run_for(Duration::from_millis(if is_long { 45_000 } else { 100 })).await?;
-        stage.sim.isolate(leader, false);
-        stage.sim.ensure_agent(leader);
-        Ok(false)
-    }
 }
 
 /// Whether the cluster has what the order promises.
@@ -78,6 +53,7 @@ async fn is_reached(order: &Order, stage: &Stage) -> bool {
     let world = stage.world.lock();
     let board = stage.board.lock();
     let servers = &stage.sim.servers.state().servers[..3];
+    let stage::Models { password, shards, groups, link } = &*stage.models;
     let has = |record: u64| servers[leader].wal.contains(&record);
     match order {
         Order::Backup { .. } => !world.backups.is_empty(),
@@ -90,16 +66,15 @@ async fn is_reached(order: &Order, stage: &Stage) -> bool {
             view.member(member).is_none() && !is_expected(&view, member) && board.is_host_removed
         }
         Order::RotateAuthority(_) => world.files.is_rotated(&servers[leader].wal),
-        Order::MoveShards(_)
-        | Order::RestoreGroups(_)
-        | Order::RestoreGroup(_)
-        | Order::SwitchSite { .. }
-        | Order::TakeOver { .. }
-        | Order::CreateLink { .. }
-        | Order::RefreshLink { .. }
-        | Order::CutOver { .. }
-        | Order::RepairLink { .. } => {
-            unreachable!("the simulated cluster has no groups, second site or link")
+        Order::RotatePassword => password.is_new_on(&servers[leader]) && (0..3).all(|it| password.is_in_file(it)),
+        Order::ReturnToOldVersion => servers.iter().all(|server| !server.is_upgraded),
+        Order::MoveShards(order) => shards.is_done(order, &servers[leader]),
+        Order::RestoreGroups(_) | Order::RestoreGroup(_) => groups.are_restored(&servers[leader]),
+        Order::CreateLink { .. } | Order::RefreshLink { .. } => link.target.on(&servers[leader]).is_analyzed,
+        Order::CutOver { .. } => link.doors(&servers[leader]) == [false, true],
+        Order::RepairLink { .. } => !link.target.on(&servers[leader]).has_wrong_rows,
+        Order::SwitchSite { .. } | Order::TakeOver { .. } | Order::AdoptSite { .. } | Order::RemoveSite { .. } => {
+            unreachable!("these need a second site; see `two_sites::procedures`")
         }
         Order::Verify | Order::Expire | Order::Drill { .. } => {
             order.facts().work.is_some_and(|work| world.effects.contains(&work.as_str()))
@@ -123,113 +98,6 @@ async fn settle(stage: &mut Stage) -> SimResult {
 
 fn phase(stage: &Stage, id: &str) -> Value {
     stage.run(id).position["last"][0].clone()
-}
-
-/// The phases of an undisturbed run, each with its duration.
-async fn phases(name: &str) -> SimResult<Vec<(Value, Duration)>> {
-    let mut stage = Stage::new().await?;
-    let order = order(name, &stage);
-    let id = stage.give(&order, OrderTerms::default()).await?.unwrap();
-    let mut found = Vec::new();
-    stage.until("a phase", |stage| !phase(stage, &id).is_null()).await?;
-    while stage.run(&id).outcome.is_none() {
-        let began = Instant::now();
-        let present = phase(&stage, &id);
-        stage.until("the next phase", |stage| phase(stage, &id) != present).await?;
-        found.push((present, began.elapsed()));
-    }
-    assert_eq!(stage.shown(&id).await.0, OperationState::Done, "{:?}", stage.run(&id));
-    assert!(is_reached(&order, &stage).await);
-    Ok(found)
-}
-
-/// Lets the fault strike this long after the beginning of the phase. Returns the result of the first attempt.
-async fn disturb(name: &str, at: &Value, after: Duration, fault: Fault) -> SimResult<RunResult> {
-    let mut stage = Stage::new().await?;
-    let order = order(name, &stage);
-    let id = stage.give(&order, OrderTerms::default()).await?.unwrap();
-    stage.until("the phase", |stage| phase(stage, &id) == *at).await?;
-    stage.run_for(after).await?;
-    let is_cancelled = fault.inject(&mut stage, &id).await?;
-    let (state, text) = if fault == Fault::Client {
-        stage.run_for(SILENCE + Duration::from_secs(1)).await?;
-        stage.shown(&id).await
-    } else {
-        stage.outcome(&id).await?
-    };
-    settle(&mut stage).await?;
-    let result = stage.run(&id).outcome.map_or(RunResult::Unknown, |outcome| outcome.result);
-    let has_effect = is_reached(&order, &stage).await;
-    // The others only look, or a fault may have their effect: a crash restarts a server, too.
-    let changes_data = ["create", "recover", "restore", "upgrade"].contains(&name);
-    let is_true = match result {
-        RunResult::Done => state == OperationState::Done && has_effect,
-        RunResult::Failed => state == OperationState::Failed && !(changes_data && has_effect),
-        RunResult::Cancelled => state == OperationState::Cancelled && is_cancelled && !(changes_data && has_effect),
-        RunResult::Partly => {
-            state == OperationState::Failed
-                && (["leave", "rotate"].contains(&name) || (name == "upgrade" && has_effect))
-        }
-        RunResult::Unknown => state == OperationState::Unreported && order.facts().is_for_client,
-    };
-    let has_copy = stage.sim.servers.state().servers.iter().any(|server| server.restored_copy.is_some());
-    if !is_true || has_copy {
-        return Err(stage.sim.failure(format!("{result:?}: {text}; effect: {has_effect}; a copy is left: {has_copy}")));
-    }
-    if result != RunResult::Done && !(changes_data && has_effect) {
-        let again = stage.give(&order, OrderTerms::default()).await?.map_err(|why| stage.sim.failure(why))?;
-        let (state, text) = stage.outcome(&again).await?;
-        if state != OperationState::Done || !is_reached(&order, &stage).await {
-            return Err(stage.sim.failure(format!("the repeated order is {state:?}: {text}")));
-        }
-    }
-    Ok(result)
-}
-
-/// `resumes`: it is completed after each restart of its agent.
-fn survives_every_fault_in_every_phase(name: &str, count: usize, resumes: bool) {
-    let phases = in_paused_time(phases(name)).unwrap();
-    assert_eq!(phases.len(), count, "{phases:?}");
-    let faults = &Fault::ALL[..if ["roll", "leave"].contains(&name) { 6 } else { 5 }];
-    let mut wrong = Vec::new();
-    for (phase, duration) in &phases {
-        // Before and after the effect of the work. The loop replaces the data in several steps.
-        let tenths: &[u32] = if phase == "replace" { &[0, 2, 4, 6, 8] } else { &[1, 8] };
-        for (tenths, fault) in tenths.iter().flat_map(|tenths| faults.iter().map(move |fault| (*tenths, *fault))) {
-            let why = match in_paused_time(disturb(name, phase, *duration * tenths / 10, fault)) {
-                Ok(result) if resumes && fault == Fault::Agent && result != RunResult::Done => format!("{result:?}"),
-                Ok(_) => continue,
-                Err(failure) => failure.message,
-            };
-            wrong.push(format!("{fault:?} at {tenths}/10 of {phase}: {why}"));
-        }
-    }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-}
-
-macro_rules! disturbed {
-    ($($name:ident: $phases:literal phases, resumes: $resumes:literal;)*) => {
-        mod disturbed {
-            $(#[test]
-            fn $name() {
-                super::survives_every_fault_in_every_phase(stringify!($name), $phases, $resumes);
-            })*
-        }
-    };
-}
-
-disturbed! {
-    create: 2 phases, resumes: true;
-    verify: 2 phases, resumes: true;
-    expire: 2 phases, resumes: true;
-    drill: 2 phases, resumes: true;
-    recover: 2 phases, resumes: false;
-    restore: 3 phases, resumes: false;
-    rehearse: 1 phases, resumes: false;
-    upgrade: 4 phases, resumes: false;
-    rotate: 7 phases, resumes: true;
-    roll: 3 phases, resumes: false;
-    leave: 4 phases, resumes: false;
 }
 
 /// What becomes of the second order: it runs `b`eside the first, `w`aits, `d`isplaces it, or is `r`efused.
@@ -256,16 +124,17 @@ fn the_second_order_runs_waits_or_is_refused() {
     let row =
         |first| format!("{first} {}", String::from_iter(ORDERS.map(|it| in_paused_time(meet(first, it)).unwrap())));
     let expected = [
-        "create wwwwwdbbbb",
-        "verify wwwwwdbbbb",
-        "expire wwwwwdbbbb",
-        "drill wwwwwdrbbb",
-        "recover wwwwwdrrrr",
-        "restore wwwwwrrrrr",
-        "upgrade bbbrrrrrrr",
-        "roll bbbbrrrrrr",
-        "leave bbbbrrrrrr",
-        "rotate bbbbrrrrrr",
+        "create wwwwwdbbbbb",
+        "verify wwwwwdbbbbb",
+        "expire wwwwwdbbbbb",
+        "drill wwwwwdrbbbb",
+        "recover wwwwwdrrrrb",
+        "restore wwwwwrrrrrr",
+        "upgrade bbbrrrrrrrr",
+        "roll bbbbrrrrrrb",
+        "leave bbbbrrrrrrb",
+        "rotate bbbbrrrrrrr",
+        "password bbbbbrrbbrr",
     ];
     assert_eq!(ORDERS.map(row), expected);
 }
@@ -278,6 +147,7 @@ async fn work_that_only_says_so_is_not_done() -> SimResult {
         ("restore", "replace"),
         ("upgrade", "replace"),
         ("upgrade", "schedule"),
+        ("password", "password"),
     ] {
         let mut stage = Stage::new().await?;
         stage.world.lock().liar = Some(liar);
@@ -319,6 +189,16 @@ async fn waiting_orders_are_combined_and_a_restore_comes_first() -> SimResult {
     }
     assert_eq!(words, ["cancelled", "done", "cancelled", "done", "done", "done"]);
     assert_eq!(stage.world.lock().effects, ["stage", "point", "full", "verify"]);
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_move_that_stalls_again_and_again_is_given_up() -> SimResult {
+    let mut stage = Stage::new().await?;
+    stage.models.shards.worker.lock().loses_every_slot = true;
+    let id = stage.give(&order("rebalance", &stage), OrderTerms::default()).await?.unwrap();
+    let (state, text) = stage.outcome(&id).await?;
+    assert!(state == OperationState::Failed && text.contains("lost its replication slot 3 times"), "{text}");
     Ok(())
 }
 

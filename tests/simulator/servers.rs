@@ -100,6 +100,7 @@ struct Handover {
     at: Instant,
     /// The last row that the former leader acknowledged: its position in the WAL and its number.
     last: (usize, u64),
+    is_upgraded: bool,
 }
 
 /// For this time after a switchover no member may be promoted without the rows of the former leader, even after
@@ -603,6 +604,8 @@ impl SimState {
         }
         if let Some(handover) = self.last_handover.take()
             && handover.at.elapsed() < HANDOVER_CHECK
+            // A return to the old version gives the later rows up.
+            && handover.is_upgraded == self.servers[member].is_upgraded
             && self.servers[member].wal.get(handover.last.0 - 1) != Some(&handover.last.1)
         {
             let row = handover.last.1;
@@ -615,8 +618,11 @@ impl SimState {
     /// Records that a leader releases the key. `is_safe`: by a planned switchover, which must not lose rows. `false`:
     /// for another reason, or the conditions of the last switchover have changed.
     pub(crate) fn record_handover(&mut self, from: usize, is_safe: bool) {
-        self.last_handover =
-            self.last_acknowledged[from].filter(|_| is_safe).map(|last| Handover { at: Instant::now(), last });
+        self.last_handover = self.last_acknowledged[from].filter(|_| is_safe).map(|last| Handover {
+            at: Instant::now(),
+            last,
+            is_upgraded: self.servers[from].is_upgraded,
+        });
     }
 
     /// Describes the acknowledged rows that this server does not have. `None`: it has all of them.

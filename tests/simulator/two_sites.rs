@@ -4,6 +4,7 @@
 mod faults;
 mod invariants;
 mod link;
+pub(crate) mod procedures;
 mod random;
 mod scenarios;
 
@@ -44,6 +45,8 @@ struct Pair {
     stored: [(String, SiteRecord); 2],
     checks: Checks,
     orders: u64,
+    /// The record of the last order.
+    last_run: Option<Arc<RunRecord>>,
 }
 
 fn site(index: usize, size: usize) -> OtherSite {
@@ -76,7 +79,7 @@ impl Pair {
         first.map_err(|failure| format!("{failure:?}"))?;
         sites[0].store.put(CONFIG, json!(records[0].applied_to(&config)).to_string());
         let stored = records.map(|record| (String::new(), record));
-        let mut pair = Self { sites, stored, checks: Checks::new(), orders: 0 };
+        let mut pair = Self { sites, stored, checks: Checks::new(), orders: 0, last_run: None };
         pair.power_on(1);
         pair.run_until("the second site", 6 * TTL, Self::is_healthy).await?;
         Ok(pair)
@@ -124,7 +127,8 @@ impl Pair {
         for site in 0..2 {
             if let Some(text) = self.sites[site].store.get(CONFIG).filter(|text| *text != self.stored[site].0) {
                 let document = serde_json::from_str(&text).unwrap();
-                let record = SiteRecord::read(&document).unwrap();
+                // The checks go on with the last record if the sites are separated.
+                let record = SiteRecord::read(&document).unwrap_or_else(|| self.stored[site].1.clone());
                 self.checks.note_record(&self.sites[site], site, &self.stored[site].1, &record);
                 (self.stored[site], self.sites[site].config) = ((text, record), document);
             }
@@ -208,7 +212,8 @@ impl Pair {
         let clock = Arc::new(SimClock { began: sim.servers.began, off_by_ms: Arc::default() });
         let store = RecordStore { dcs: sim.store.handle("sim", None), clock, stop: CancellationToken::new() };
         let run = Run::new(self.orders.to_string(), &order, &OrderTerms::default(), 0);
-        let record = RunRecord::new(store, run, RunOrigin::Local, false);
+        let record = Arc::new(RunRecord::new(store, run, RunOrigin::Local, false));
+        self.last_run = Some(Arc::clone(&record));
         let (process, servers, result) =
             (sim.members[leader].process(), Arc::clone(&sim.servers), Arc::clone(&outcome));
         tokio::spawn(async move {

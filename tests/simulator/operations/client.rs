@@ -1,4 +1,4 @@
-//! The model of `pgherdctl` for `roll` and `leave`. Its requests go to the real loops, and its plan is the real one.
+//! The model of `pgherdctl`. For `roll` and `leave`, its requests go to the real loops, and its plan is the real one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,23 +7,33 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use pgherd::agent::SharedState;
 use pgherd::api::NodeStatus;
+use pgherd::cluster::link::LinkSide;
 use pgherd::cluster::operations::order::Order;
+use pgherd::cluster::operations::running::RunOutcome;
 use pgherd::cluster::{ClusterView, MemberName, RestartRequest};
 use pgherd::ctl::view::{Survey, is_expected};
 use pgherd::ctl::{RestartedMember, RollState};
 use pgherd::dcs::Dcs;
 use pgherd::ha::{Reply, RequestKind};
 use pgherd::operations::leave::{LeavePhase, LeavePorts, MemberRemoval, Remains};
+use pgherd::operations::link::copy::TableCopy;
+use pgherd::operations::link::cutover::Cutover;
+use pgherd::operations::link::repair::RowRepair;
+use pgherd::operations::password::PasswordChange;
+use pgherd::operations::procedure::Procedure;
 use pgherd::operations::record::RunRecord;
 use pgherd::operations::roll::{RollPhase, RollPorts, RollStep, RollingRestart};
 use pgherd::operations::runner;
+use pgherd::operations::way_back::VersionReturn;
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::host::World;
+use super::stage::Models;
 use crate::servers::Servers;
 
 /// The time that a request and its answer are on their way.
-const DELAY: Duration = Duration::from_secs(1);
+pub(super) const DELAY: Duration = Duration::from_secs(1);
 const REQUEST_LIMIT: Duration = Duration::from_secs(60);
 
 /// What the client shares with the simulation.
@@ -43,6 +53,8 @@ pub(super) struct ModelClient {
     pub(super) servers: Arc<Servers>,
     pub(super) dcs: Arc<dyn Dcs>,
     pub(super) board: Arc<Mutex<Switchboard>>,
+    pub(super) world: Arc<Mutex<World>>,
+    pub(super) models: Arc<Models>,
     pub(super) order: Order,
     pub(super) restarted: BTreeMap<MemberName, RestartedMember>,
     pub(super) began: Instant,
@@ -50,20 +62,56 @@ pub(super) struct ModelClient {
 
 impl ModelClient {
     pub(super) async fn carry_out(mut self, record: Arc<RunRecord>) {
-        let work = async {
-            let (Order::Leave { member } | Order::Forget { member }) = self.order.clone() else {
-                let mut roll = RollingRestart { ports: &mut self, cluster: "sim", patience: Duration::from_secs(300) };
-                return runner::run(&mut roll, &record, || true).await.outcome;
-            };
-            let may_stop = matches!(self.order, Order::Leave { .. });
-            let mut removal = MemberRemoval { ports: &mut self, name: &member, may_stop, is_last: false };
-            runner::run(&mut removal, &record, || true).await.outcome
-        };
-        let outcome = record.renewed_during(work).await;
+        let outcome = record.renewed_during(self.run(&record)).await;
         record.close(&outcome).await;
     }
 
-    async fn view(&self) -> ClusterView {
+    async fn run(&mut self, record: &RunRecord) -> RunOutcome {
+        async fn run(mut procedure: impl Procedure, record: &RunRecord) -> RunOutcome {
+            runner::run(&mut procedure, record, || true).await.outcome
+        }
+        let (order, ports) = (self.order.clone(), self);
+        match &order {
+            Order::Roll => {
+                run(RollingRestart { ports, cluster: "sim", patience: Duration::from_secs(300) }, record).await
+            }
+            Order::Leave { member } | Order::Forget { member } => {
+                let may_stop = matches!(order, Order::Leave { .. });
+                run(MemberRemoval { ports, name: member, may_stop, is_last: false }, record).await
+            }
+            Order::RotatePassword => {
+                let plan = ports.password_plan();
+                run(PasswordChange::new(ports, &plan), record).await
+            }
+            Order::ReturnToOldVersion => {
+                let plan = ports.way_back_plan().await;
+                run(VersionReturn::new(ports, &plan), record).await
+            }
+            Order::CreateLink { .. } | Order::RefreshLink { .. } => {
+                run(TableCopy { ports, advice: String::new() }, record).await
+            }
+            Order::CutOver { .. } => {
+                run(Cutover { ports, to: LinkSide::Target, labels: ["source", "target"] }, record).await
+            }
+            Order::RepairLink { .. } => run(RowRepair(ports), record).await,
+            Order::AdoptSite { .. } | Order::RemoveSite { .. } => unreachable!("see `two_sites::procedures`"),
+            Order::Backup { .. }
+            | Order::Verify
+            | Order::Expire
+            | Order::Drill { .. }
+            | Order::Recover(_)
+            | Order::Restore(_)
+            | Order::RestoreGroups(_)
+            | Order::RestoreGroup(_)
+            | Order::Upgrade(_)
+            | Order::RotateAuthority(_)
+            | Order::MoveShards(_)
+            | Order::SwitchSite { .. }
+            | Order::TakeOver { .. } => unreachable!("an agent carries this out"),
+        }
+    }
+
+    pub(super) async fn view(&self) -> ClusterView {
         Arc::unwrap_or_clone(self.dcs.load().await.unwrap())
     }
 

@@ -22,6 +22,7 @@ use serde_json::Value;
 use tokio::time::sleep;
 
 use super::rotation::HostFiles;
+use super::stage::Models;
 use crate::backups::backup;
 use crate::postgres::{SYSTEM_ID, UPGRADED_ID};
 use crate::server::Server;
@@ -51,6 +52,7 @@ pub(super) struct ModelHost {
     pub(super) shared: Arc<SharedState>,
     pub(super) dcs: Arc<dyn Dcs>,
     pub(super) world: Arc<Mutex<World>>,
+    pub(super) models: Arc<Models>,
     pub(super) staged_data: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -120,8 +122,9 @@ impl OperationHost for ModelHost {
         tokio::time::timeout(Duration::from_secs(5), self.dcs.load()).await.ok()?.ok()
     }
 
-    async fn check(&self, _: &mut Order) -> Result<Value, String> {
-        if self.shared.leads_as_primary() { Ok(Value::Null) } else { Err("it does not lead".to_owned()) }
+    async fn check(&self, order: &mut Order) -> Result<Value, String> {
+        let plan = matches!(order, Order::RestoreGroups(_)).then(|| self.groups_plan());
+        if self.shared.leads_as_primary() { Ok(serde_json::json!(plan)) } else { Err("it does not lead".to_owned()) }
     }
 
     fn began(&self, _: &Order) {}
@@ -155,11 +158,11 @@ impl OperationHost for ModelHost {
     }
 
     fn groups(&self) -> Option<&dyn pgherd::operations::citus::restore::GroupsHost> {
-        None
+        Some(self)
     }
 
     fn shards(&self) -> Option<&dyn pgherd::operations::citus::ShardHost> {
-        None
+        Some(self)
     }
 }
 
@@ -215,12 +218,15 @@ impl BackupHost for ModelHost {
     async fn stage(
         &self,
         _: &RestoreOrder,
-        _: Option<&pgherd::cluster::citus::origin::RestorePart>,
+        part: Option<&pgherd::cluster::citus::origin::RestorePart>,
         record: &RunRecord,
     ) -> Result<HistoryLine, String> {
         let restore = |world: &mut World| world.removed = Some(self.servers.prepare_restored_copy(self.index, 100)[0]);
         self.slowly("stage", record, restore).await?;
-        Ok(self.server(|server| server.restored_copy.as_ref()?.history_lines().pop()).ok_or("the copy is gone")?)
+        let line =
+            self.server(|server| server.restored_copy.as_ref()?.history_lines().pop()).ok_or("the copy is gone")?;
+        self.models.groups.0.lock().staged.extend(part.map(|part| (part.origin.clone(), line.clone())));
+        Ok(line)
     }
 
     async fn mark_way_back(&self, record: &RunRecord) -> Result<String, String> {
@@ -264,8 +270,12 @@ impl UpgradeHost for ModelHost {
     }
 
     async fn working_version(&self, member: &Member) -> Option<u32> {
-        let index = self.servers.index(&member.name)?;
-        let server = &self.servers.state().servers[index];
-        (server.is_writable() || server.is_streaming()).then_some(if server.is_upgraded { 18 } else { 17 })
+        working_version(&self.servers, member)
     }
+}
+
+pub(super) fn working_version(servers: &Servers, member: &Member) -> Option<u32> {
+    let index = servers.index(&member.name)?;
+    let server = &servers.state().servers[index];
+    (server.is_writable() || server.is_streaming()).then_some(if server.is_upgraded { 18 } else { 17 })
 }

@@ -175,7 +175,7 @@ pub(super) fn order(stage: &Stage) -> Order {
 /// A standby or the arbiter falls silent in each phase. It returns or is forgotten, before or after the run gives up.
 #[test]
 fn a_silent_host_is_named_and_waited_for() {
-    let phases = crate::seeds::in_paused_time(super::phases("rotate")).unwrap();
+    let (_, phases) = crate::seeds::in_paused_time(super::table::phases("rotate")).unwrap();
     for (phase, _) in &phases[..phases.len() - 1] {
         for case in 0..8 {
             let [is_arbiter, is_forgotten, is_late] = [1, 2, 4].map(|bit| case & bit != 0);

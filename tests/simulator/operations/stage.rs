@@ -19,7 +19,11 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::client::{ModelClient, Switchboard};
+use super::groups::Groups;
 use super::host::{ModelHost, World};
+use super::links::Link;
+use super::password::RolePassword;
+use super::shards::Shards;
 use crate::dcs::SimDcs;
 use crate::member::SimClock;
 use crate::postgres::{SYSTEM_ID, UPGRADED_ID};
@@ -34,9 +38,19 @@ struct AgentQueue {
     _task: AbortOnDropHandle<()>,
 }
 
+/// What the simulated cluster has besides rows.
+#[derive(Default)]
+pub(super) struct Models {
+    pub(super) password: RolePassword,
+    pub(super) shards: Shards,
+    pub(super) groups: Groups,
+    pub(super) link: Link,
+}
+
 pub(super) struct Stage {
     pub(super) sim: Simulation,
     pub(super) world: Arc<Mutex<World>>,
+    pub(super) models: Arc<Models>,
     pub(super) board: Arc<Mutex<Switchboard>>,
     /// The running `pgherdctl`s.
     pub(super) clients: Vec<AbortOnDropHandle<()>>,
@@ -57,6 +71,7 @@ impl Stage {
             dcs: sim.store.handle("sim", None),
             sim,
             world: Arc::default(),
+            models: Arc::default(),
             board: Arc::new(Mutex::new(Switchboard { pending, ..Switchboard::default() })),
             clients: Vec::new(),
             queues: vec![None, None, None],
@@ -76,8 +91,9 @@ impl Stage {
         let dcs: Arc<dyn Dcs> =
             SimDcs::new(&servers, index, servers.store.handle("sim", Some(&servers.names[index])), None);
         let store = self.store(Arc::clone(&dcs), [-HOUR_MS, HOUR_MS, 2 * HOUR_MS][index]);
-        let world = Arc::clone(&self.world);
-        let host = ModelHost { servers, index, shared: Arc::clone(&shared), dcs, world, staged_data: Arc::default() };
+        let (world, models) = (Arc::clone(&self.world), Arc::clone(&self.models));
+        let host =
+            ModelHost { servers, index, shared: Arc::clone(&shared), dcs, world, models, staged_data: Arc::default() };
         host.delete_copy();
         let (queue, work) = OperationQueue::new(Arc::new(host), store);
         let own = (Arc::clone(&queue), Arc::clone(&shared));
@@ -108,6 +124,8 @@ impl Stage {
             }
         }
         self.board.lock().agents = agents;
+        let queue = |agent: &Option<AgentQueue>| agent.as_ref().map(|it| Arc::downgrade(&it.queue)).unwrap_or_default();
+        self.models.groups.0.lock().queues = self.queues.iter().map(queue).collect();
         if let Some(leader) = self.board.lock().switchover.take() {
             self.sim.request_failover(&json!({"leader": leader}));
         }
@@ -167,6 +185,8 @@ impl Stage {
             servers: Arc::clone(&self.sim.servers),
             dcs: Arc::clone(&self.dcs),
             board: Arc::clone(&self.board),
+            world: Arc::clone(&self.world),
+            models: Arc::clone(&self.models),
             order,
             restarted: BTreeMap::new(),
             began: Instant::now(),

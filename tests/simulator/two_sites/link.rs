@@ -18,7 +18,7 @@ use crate::server::{Receiver, Server};
 use crate::servers::Servers;
 use crate::simulation::Simulation;
 
-type Processes = Arc<Mutex<Vec<Arc<AgentProcess>>>>;
+pub(super) type Processes = Arc<Mutex<Vec<Arc<AgentProcess>>>>;
 
 /// Half of the round trip between the sites, in milliseconds.
 const ONE_WAY_MS: u64 = 15;

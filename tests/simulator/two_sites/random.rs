@@ -18,6 +18,19 @@ fn up_to(rng: &mut SeededRng, most: Duration) -> Duration {
 impl Pair {
     /// Ends all faults. Both sites must then become healthy without an operator.
     pub(super) async fn repair(&mut self) -> PairResult {
+        self.end_faults();
+        let began = Instant::now();
+        self.run_until("the repair", 10 * TTL, |pair| pair.is_healthy() || began.elapsed() >= 9 * TTL).await?;
+        // Only a leader confirms a term, and members that need pg_rewind elect none. The operator opens the writer.
+        let (writer, standby) = (self.writer(), &self.sites[1 - self.writer()]);
+        let is_closed = !self.writes(writer) && standby.leader().is_none();
+        if is_closed {
+            self.take_over(writer, false);
+        }
+        self.run_until("two healthy sites", 9 * TTL * u32::from(is_closed), Self::is_healthy).await.map(drop)
+    }
+
+    pub(super) fn end_faults(&mut self) {
         self.cut(false);
         for site in 0..2 {
             let sim = &self.sites[site];
@@ -34,15 +47,6 @@ impl Pair {
             *self.far(site).firewall.lock() = Firewall::default();
             self.power_on(site);
         }
-        let began = Instant::now();
-        self.run_until("the repair", 10 * TTL, |pair| pair.is_healthy() || began.elapsed() >= 9 * TTL).await?;
-        // Only a leader confirms a term, and members that need pg_rewind elect none. The operator opens the writer.
-        let (writer, standby) = (self.writer(), &self.sites[1 - self.writer()]);
-        let is_closed = !self.writes(writer) && standby.leader().is_none();
-        if is_closed {
-            self.take_over(writer, false);
-        }
-        self.run_until("two healthy sites", 9 * TTL * u32::from(is_closed), Self::is_healthy).await.map(drop)
     }
 
     fn random_fault(&mut self, rng: &mut SeededRng) {
