@@ -212,6 +212,9 @@ pub struct RestorePlan {
     /// Why it is not known whether the archive has all WAL for a restore of the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unknown_wal: Option<String>,
+    /// For a clone: the primary was not seen to archive its latest WAL, and `unknown_wal` says why.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_unarchived_wal: bool,
 }
 
 /// A timeline with the timelines that lead to it.

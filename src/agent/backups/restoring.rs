@@ -113,15 +113,17 @@ impl Backups {
             Ok(plan) => plan,
             Err(error) => return CommandReply::Refused(error.to_string()),
         };
-        if self.archiving_timeline().is_err() {
-            return answer_plan(plan, Err(refused("no primary archives to this repository now")));
-        }
-        let missing = match self.archive(&point_name("clone-"), &CancellationToken::new()).await {
+        let archived = match self.archiving_timeline() {
+            Ok(_) => self.archive(&point_name("clone-"), &CancellationToken::new()).await,
+            Err(_) => Err(refused("no primary archives to this repository now")),
+        };
+        let has_unarchived_wal = archived.is_err();
+        let missing = match archived {
             Ok(_) => self.missing_wal(&order, &plan).await,
             // The archive may still have all WAL up to an earlier target.
             Err(error) => Err(error),
         };
-        answer_plan(plan, missing)
+        answer_plan(RestorePlan { has_unarchived_wal, ..plan }, missing)
     }
 
     /// Creates a restore point. Returns when it is in the archive.
@@ -272,7 +274,18 @@ impl Backups {
         let Backup { name: backup, started, ended, size_bytes, .. } = backup;
         let stanza =
             self.server.installation().config().backup.as_ref().map(|backup| backup.stanza.clone()).unwrap_or_default();
-        Ok(RestorePlan { stanza, backup, started, ended, timeline, size_bytes, free_bytes, tablespaces, unknown_wal })
+        Ok(RestorePlan {
+            stanza,
+            backup,
+            started,
+            ended,
+            timeline,
+            size_bytes,
+            free_bytes,
+            tablespaces,
+            unknown_wal,
+            has_unarchived_wal: false,
+        })
     }
 
     /// The backup and the timeline for a target before an upgrade. The list that the agent keeps has no such backups.

@@ -77,7 +77,10 @@ async fn a_clone_is_planned_although_the_last_wal_cannot_be_archived() {
     backups.state.lock().checks.is_read = true;
     let order = RestoreOrder { target: RestoreTarget::Immediate, timeline: None, backup: None };
     let reply = backups.plan_clone(order).await;
-    assert!(matches!(&reply, CommandReply::Ok(plan) if plan.contains("unknown_wal")), "{reply:?}");
+    assert!(
+        matches!(&reply, CommandReply::Ok(plan) if plan.contains("unknown_wal") && plan.contains("has_unarchived_wal")),
+        "{reply:?}"
+    );
 }
 
 /// A restore has left timeline 3 and has printed how to return to it. This member was cloned since.

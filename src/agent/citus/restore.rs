@@ -16,6 +16,7 @@ use pgherd_cluster::citus::origin::{RestorePart, SUPERSEDED};
 use pgherd_cluster::citus::points::{ConsistentPoint, GroupsPlan, point_name};
 use pgherd_cluster::citus::{COORDINATOR, NodeAddress};
 use pgherd_cluster::operations::order::{Order, OrderTerms};
+use pgherd_cluster::operations::refusal::RefusalCode;
 use pgherd_cluster::operations::running::Runs;
 use pgherd_cluster::restore::{RestoreOrder, RestorePlan};
 use pgherd_cluster::{ClusterView, Member};
@@ -162,15 +163,9 @@ impl CitusMember {
     pub(crate) async fn order_point(&self, label: &str) -> Result<String, String> {
         let points = &self.as_coordinator()?.points;
         let point = points.make(Some(label)).await?;
-        let doubt = |plans: BTreeMap<u32, RestorePlan>| {
-            plans.into_iter().find_map(|(group, plan)| Some(format!("group {group}: {}", plan.unknown_wal?)))
-        };
-        match self.group_plans(&point, true, true).await.map(doubt) {
-            Ok(doubt) => {
-                let doubt = doubt.map(|why| format!("; it is not known whether all its WAL is archived ({why})"));
-                let name = point_name(point.second);
-                Ok(format!("{name} in the groups {}{}", listed(&point.groups), doubt.unwrap_or_default()))
-            }
+        let place = format!("{} in the groups {}", point_name(point.second), listed(&point.groups));
+        match self.group_plans(&point, true, true).await {
+            Ok(plans) => describe_point(&place, &plans),
             Err(why) => points.update(|all| all.entries.retain(|it| *it != point)).await.and(Err(why)),
         }
     }
@@ -262,5 +257,45 @@ impl GroupsHost for CitusMember {
             }
         }
         Ok(())
+    }
+}
+
+/// The answer for a new point at `place`, by the plans with which the groups have archived their WAL.
+fn describe_point(place: &str, plans: &BTreeMap<u32, RestorePlan>) -> Result<String, String> {
+    let doubts =
+        plans.iter().filter_map(|(group, plan)| Some((plan.has_unarchived_wal, group, plan.unknown_wal.as_ref()?)));
+    match doubts.max() {
+        None => Ok(place.to_owned()),
+        Some((false, group, why)) => Ok(format!("{place}; the earlier WAL of group {group} was not checked ({why})")),
+        Some((true, group, why)) => {
+            let text =
+                format!("status unknown: the point is at {place}, but group {group} may not have archived it ({why})");
+            Err(RefusalCode::OutcomeUnknown.saying(text).into_text())
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_point_succeeds_only_if_each_group_has_archived_it() {
+        let usual = serde_json::json!({"stanza": "s", "backup": "b", "ended": 0, "timeline": 1, "size_bytes": 0, "free_bytes": 0});
+        let plan = |why: Option<&str>, has_unarchived_wal| RestorePlan {
+            unknown_wal: why.map(str::to_owned),
+            has_unarchived_wal,
+            ..serde_json::from_value(usual.clone()).unwrap()
+        };
+        for (worker, succeeds) in
+            [(plan(None, false), true), (plan(Some("no list"), false), true), (plan(Some("late"), true), false)]
+        {
+            let answer = describe_point("here", &[(1, worker), (2, plan(Some("no list"), false))].into());
+            assert_eq!(
+                answer.as_ref().err().and_then(|text| RefusalCode::of_text(text)),
+                (!succeeds).then_some(RefusalCode::OutcomeUnknown)
+            );
+            assert_eq!(answer.is_ok(), succeeds);
+        }
     }
 }

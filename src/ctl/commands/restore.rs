@@ -20,6 +20,7 @@ use pgherd_answers::render::yaml;
 use pgherd_answers::view::{Groups, bytes};
 use pgherd_cluster::MemberName;
 use pgherd_cluster::operations::order::{Order, OrderTerms};
+use pgherd_cluster::operations::refusal::RefusalCode;
 use pgherd_cluster::restore::{RestorePoint, RestoreReport};
 
 mod groups;
@@ -210,6 +211,10 @@ pub(super) async fn restore_point(context: &Context<'_>, args: &RestorePointArgs
         return Ok(Exit::Done);
     }
     let answer = session.ask_member(&session.client()?, &view, leader, "restore point", &request).await?;
+    if answer.refusal == Some(RefusalCode::OutcomeUnknown) {
+        let error = CtlError::new(format!("it is not known whether a restore can reach the point {name}"));
+        return Err(error.because(answer.text).with_exit(Exit::Unknown).next(format!("pgherdctl doctor {cluster}")));
+    }
     if !answer.is_success() {
         return session.report_refusal("restore point", leader, &answer);
     }
