@@ -271,6 +271,9 @@ pub struct JoinGroup {
     pub version: String,
 }
 
+/// The status with which `POST /join` refuses the ports for etcd that another member on the same machine has.
+pub const ETCD_PORT_IN_USE: u16 = 424;
+
 /// A program of another host to which the new member connects.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinService {

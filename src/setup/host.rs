@@ -119,6 +119,14 @@ impl Host {
         host.check_ports().map(|()| host)
     }
 
+    /// Gives the present ports for etcd up, and takes the next free ones.
+    pub(super) fn take_next_etcd_ports(&mut self) -> Result<(), Failure> {
+        let first = self.etcd_port.checked_add(2).filter(|first| *first < u16::MAX - PORTS - 2);
+        let first = first.ok_or_else(|| Failure::new("no ports for etcd are left; name one with --etcd-port"))?;
+        self.etcd_port = free_port(self.address, first, 2, &BTreeMap::new())?;
+        Ok(())
+    }
+
     /// Refuses ports that are free, and that the programs could not open all the same.
     fn check_ports(&self) -> Result<(), Failure> {
         let ports = self.ports();

@@ -11,6 +11,7 @@ use tokio::time::{sleep, timeout};
 use pgherd_agent::commands::cli::JoinArgs;
 use pgherd_api::access::ADDRESS_DENIED;
 use pgherd_api::client::CERTIFICATE_REQUIRED;
+use pgherd_api::invitation::ETCD_PORT_IN_USE;
 use pgherd_api::invitation::{Invitation, JoinAnswer, JoinRequest, JoinService, WRONG_GROUP};
 use pgherd_api::{ClientError, HttpResponse};
 use pgherd_config::address::{join_host_port, split_host_port};
@@ -159,16 +160,19 @@ impl<'a> Inviter<'a> {
         Ok((answer, Some(own)))
     }
 
-    /// Sends the invitation. If another member on the same machine has the host's name, a number follows it.
+    /// Sends the invitation. If another member on the same machine has the host's name, a number follows it. If
+    /// it has the host's ports for etcd, the host takes the next ones.
     pub(super) async fn ask(&self, host: &mut Host, purpose: Purpose) -> Result<JoinAnswer, Failure> {
         let is_dry_run = purpose == Purpose::Check;
         let client = client(self.ca.path())?;
         let first = host.name.clone();
         let may_rename = is_dry_run && self.args.host.dir.is_some() && self.args.host.name.is_none();
-        // The member connects to these ports, so that a firewall is found before anything exists.
-        let listen = |port: &u16| TcpListener::bind((host.address, *port)).ok();
-        let _listeners: Vec<Option<TcpListener>> = host.ports().iter().map(listen).collect();
-        for number in 2.. {
+        let may_move = is_dry_run && self.args.host.dir.is_some() && self.args.host.etcd_port.is_none();
+        let mut number = 1;
+        loop {
+            // The member connects to these ports, so that a firewall is found before anything exists.
+            let listen = |port: &u16| TcpListener::bind((host.address, *port)).ok();
+            let _listeners: Vec<Option<TcpListener>> = host.ports().iter().map(listen).collect();
             let request = JoinRequest {
                 token: self.invitation.to_string(),
                 name: host.name.clone(),
@@ -209,13 +213,14 @@ impl<'a> Inviter<'a> {
                     })?;
                     return host::check_name("name of the cluster", &answer.scope).map(|()| answer);
                 }
-                HttpResponse { status: NAME_IN_USE, .. } if may_rename && number <= NAMES => {
+                HttpResponse { status: NAME_IN_USE, .. } if may_rename && number < NAMES => {
+                    number += 1;
                     host.name = format!("{first}-{number}");
                 }
+                HttpResponse { status: ETCD_PORT_IN_USE, .. } if may_move => host.take_next_etcd_ports()?,
                 HttpResponse { status, text, .. } => return Err(refused(status, &text)),
             }
         }
-        unreachable!("the names are limited")
     }
 }
 
@@ -240,6 +245,7 @@ fn refused(status: u16, text: &str) -> Failure {
         423 | 426 => return Failure::new(text),
         403 => "get a new line with `pgherdctl invite` on a member",
         NAME_IN_USE => "choose another one with --name",
+        ETCD_PORT_IN_USE => "choose others with --etcd-port",
         422 => "open the way in the firewall, or choose another address with --address",
         501 => "the book's page on hosts describes how such a cluster gets a new member",
         _ => "try another member",

@@ -12,6 +12,7 @@ use futures::future::{OptionFuture, join_all};
 use serde_json::Value;
 
 use pgherd_api::RestBackend as _;
+use pgherd_api::invitation::ETCD_PORT_IN_USE;
 use pgherd_api::invitation::{
     ArbiterProof, Authority, JoinAnswer, JoinFile, JoinRefusal, JoinRequest, JoinService, NoToken,
 };
@@ -168,6 +169,7 @@ impl AgentNode {
         check_ports(&me, request, if parts.etcd_servers.is_some() { MAX_PORTS } else { MEMBER_PORTS }).await?;
         check_host_name(&list, request).await?;
         check_distinct(&view, &list, &request.name)?;
+        check_etcd_ports(&view, &list, request)?;
         let services =
             reached(services(&view.with_other_site(), parts.etcd_servers.as_deref().unwrap_or_default())).await;
         let (data_bytes, locales) = self.server_health.databases().await.unzip();
@@ -301,6 +303,25 @@ fn check_distinct(view: &ClusterView, list: &ServerList, name: &str) -> Result<(
         view.members_of_all_groups().map(|member| member.name.as_str()).chain(list.hosts.keys().map(String::as_str));
     match others.find(|other| *other != name && slot(other) == slot(name)) {
         Some(other) => Err(refusal(409, format!("PostgreSQL cannot tell the name {name} from that of {other}"))),
+        None => Ok(()),
+    }
+}
+
+/// A host that waits for a seat has not opened its ports for etcd. A newcomer with the same ones would count as its
+/// successor, and end its membership. A real successor also has the port of its REST API.
+fn check_etcd_ports(view: &ClusterView, list: &ServerList, request: &JoinRequest) -> Result<(), JoinRefusal> {
+    let is_requested = |url: &str| {
+        let place = parse_conn_url(url).map(|(host, port, _)| (host.parse(), port));
+        place.is_some_and(|(host, port)| host == Ok(request.address) && request.ports.contains(&port))
+    };
+    let is_neighbour = |member: &&Member| {
+        let has_same_ports = list.hosts.get(member.name.as_str()).is_some_and(|url| is_requested(url));
+        member.name != *request.name && has_same_ports && !member.api_url().is_none_or(is_requested)
+    };
+    match view.members_of_all_groups().find(is_neighbour) {
+        Some(member) => {
+            Err(refusal(ETCD_PORT_IN_USE, format!("{} on this machine has these ports for etcd", member.name)))
+        }
         None => Ok(()),
     }
 }

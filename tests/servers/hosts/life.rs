@@ -166,3 +166,20 @@ fn a_majority_of_the_hosts_gets_other_addresses_at_once() {
         sql(lab, 1, "CREATE TABLE moved ()");
     });
 }
+
+#[test]
+fn a_newcomer_takes_no_ports_of_a_member_that_waits_for_an_etcd_server() {
+    run(|lab| {
+        for (host, last) in [(0, &[][..]), (1, &["--arbiter", "--name", "third"])] {
+            lab.start(host, &["init", CLUSTER]);
+            for (number, options) in [(2, &[][..]), (3, last)] {
+                let (line, dir) =
+                    (lab.invitation(host, &[]), lab.dir(0).with_file_name(format!("beside{host}-{number}")));
+                let args = line.iter().map(String::as_str).chain(["--dir", dir.to_str().unwrap()]);
+                lab.beside(host, &Vec::from_iter(args.chain(options.iter().copied())), "Ctrl-C stops");
+            }
+            lab.wait("three etcd servers", |lab| lab.etcd_servers(host) == 3);
+            lab.wait_healthy(host);
+        }
+    });
+}
