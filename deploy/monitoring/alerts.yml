@@ -808,7 +808,7 @@ groups:
     for: 5m
     labels: {code: DECLARATION_NOT_APPLIED}
     annotations:
-      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: A statement for a declared object has failed, or waits for the answer of a member."
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: A statement for a declared object has failed or waits for a member, or a role has another `login`."
       runbook: pgherdctl runbook settings
       runbook_url: file:///usr/share/doc/pgherd/book/runbooks/settings.html
   - alert: PgherdCondition

@@ -1,12 +1,14 @@
 //! The leader's task that creates what `postgresql.declared` names. Without a declaration, it opens no connection.
 
 mod agent_passwords;
+mod silent_members;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -28,6 +30,7 @@ use super::config::password_files::AgentPasswordFiles;
 use super::cycle::peers::RestPeers;
 use super::operations::AgentOperations;
 use super::shared_state::{AgentState, SharedState};
+use silent_members::SilentMembers;
 
 /// How often the agent looks at its role and its settings, and the first pause after a round with work left.
 const TICK: Duration = Duration::from_secs(1);
@@ -45,6 +48,7 @@ pub(super) struct DeclaredObjects {
     pub(super) peers: Arc<RestPeers>,
     pub(super) operations: Arc<AgentOperations>,
     pub(super) passwords: Arc<AgentPasswordFiles>,
+    pub(super) silent: Mutex<SilentMembers>,
 }
 
 impl DeclaredObjects {
@@ -171,8 +175,17 @@ impl DeclaredObjects {
         if facts.plan().waits {
             let reports = join_all(Vec::from_iter(running.iter().map(|member| self.report_of(member)))).await;
             facts.others.extend(reports.into_iter().flatten());
+            for lost in running.iter().filter(|member| self.is_lost(member)) {
+                facts.others.remove(lost.name.as_str());
+                facts.is_member_away = true;
+            }
         }
         facts.plan()
+    }
+
+    fn is_lost(&self, member: &Member) -> bool {
+        let ttl = self.shared.read(|state| state.settings.ttl);
+        self.silent.lock().is_lost(member, ttl)
     }
 
     async fn report_of(&self, member: &Member) -> Option<(String, DeclaredReport)> {
@@ -182,7 +195,9 @@ impl DeclaredObjects {
     /// The password of the REST API may be changing together with the others.
     async fn ask<T: DeserializeOwned>(&self, member: &Member, path: &str) -> Option<T> {
         for client in [self.peers.client(), self.peers.newest_client()] {
-            let response = client.with_timeout(REPORT_LIMIT).get_guarded(member.api_url()?, path).await.ok()?;
+            let response = client.with_timeout(REPORT_LIMIT).get_guarded(member.api_url()?, path).await;
+            self.silent.lock().note(&member.name, response.is_ok(), Instant::now());
+            let response = response.ok()?;
             if response.status != 401 {
                 return serde_json::from_str(&response.text).ok();
             }

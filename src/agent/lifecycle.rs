@@ -338,6 +338,7 @@ fn start_node(
         server: Arc::clone(server),
         peers,
         operations: Arc::clone(&operations),
+        silent: Default::default(),
     };
     let declared = AbortOnDropHandle::new(spawn::task_on(&ports.helpers, declared.run(files.subscribe())));
     let following = Arc::clone(&rotation);

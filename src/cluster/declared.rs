@@ -121,6 +121,8 @@ pub enum DeclaredObstacle {
     DatabaseGone { database: String },
     /// The database belongs to `owner`.
     OtherOwner { database: String, owner: String, declared: String },
+    /// The role has `LOGIN` although `declared` is false, or the reverse.
+    OtherLogin { role: String, declared: bool },
     /// A running member has not said whether it has the extension.
     Unconfirmed { extension: String, member: String },
     /// `action` continues the words "cannot".

@@ -79,7 +79,7 @@ pub fn read_password(path: &Path) -> Result<SecretFile, String> {
 /// Reads all but the extensions.
 pub async fn existing(client: &Client, declaration: &Declaration) -> Result<ExistingObjects, PgError> {
     let query = "SELECT rolname, rolsuper, ARRAY(SELECT pg_get_userbyid(roleid) FROM pg_auth_members \
-                 WHERE member = r.oid) FROM pg_roles r WHERE rolsuper OR rolname = ANY ($1)";
+                 WHERE member = r.oid), rolcanlogin FROM pg_roles r WHERE rolsuper OR rolname = ANY ($1)";
     let roles = in_time(WHAT, client.query(query, &[&Vec::from_iter(declaration.roles.keys())])).await?;
     let databases =
         in_time(WHAT, client.query("SELECT datname, pg_get_userbyid(datdba) FROM pg_database", &[])).await?;
@@ -87,6 +87,7 @@ pub async fn existing(client: &Client, declaration: &Declaration) -> Result<Exis
     Ok(ExistingObjects {
         roles: roles.iter().map(|row| (row.get(0), BTreeSet::from_iter(row.get::<_, Vec<String>>(2)))).collect(),
         superusers: roles.iter().filter(|row| row.get(1)).map(|row| row.get(0)).collect(),
+        with_login: roles.iter().filter(|row| row.get(3)).map(|row| row.get(0)).collect(),
         databases: databases.iter().map(|row| (row.get(0), row.get(1))).collect(),
         extensions: BTreeMap::new(),
         remembered: remembered.unwrap_or_default(),

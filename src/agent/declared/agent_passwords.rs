@@ -98,6 +98,9 @@ impl DeclaredObjects {
         if let Some(health) = self.ask::<ServerHealth>(member, "/server_health").await {
             answers.compared = health.agent_passwords;
         }
+        if self.is_lost(member) {
+            return MemberAnswers::default();
+        }
         // A server that is down or behind cannot compare, and may need the new password to catch up.
         let version = |role: &str| answers.compared.get(role)?.file.version();
         if own.iter().any(|(role, password)| version(role) != password.file.version()) {

@@ -24,7 +24,7 @@ kinds! {
     PASSWORD_FILE_DIFFERS = Kind::notice("declared");
     /// A declared database has another owner.
     DECLARED_OWNER_DIFFERS = Kind::notice("declared");
-    /// A statement for a declared object has failed, or waits for the answer of a member.
+    /// A statement for a declared object has failed or waits for a member, or a role has another `login`.
     DECLARATION_NOT_APPLIED = Kind::notice("declared");
 }
 
@@ -122,6 +122,16 @@ fn obstacle(facts: &Facts<'_>, reporter: &str, obstacle: &DeclaredObstacle, foun
             let statement = format!("ALTER DATABASE {} OWNER TO {}", sql_name(database), sql_name(declared));
             found
                 .raise(DECLARED_OWNER_DIFFERS, format!("the database {database} belongs to {owner}, not to {declared}"))
+                .next(facts.target().sql_on(reporter, &[&statement]).lead("correct its entry, or run"))
+        }
+        DeclaredObstacle::OtherLogin { role, declared } => {
+            let (has, wanted) = if *declared { ("cannot", "LOGIN") } else { ("can", "NOLOGIN") };
+            let statement = format!("ALTER ROLE {} {wanted}", sql_name(role));
+            found
+                .raise(
+                    DECLARATION_NOT_APPLIED,
+                    format!("the role {role} {has} log in, but is declared with `login: {declared}`"),
+                )
                 .next(facts.target().sql_on(reporter, &[&statement]).lead("correct its entry, or run"))
         }
         DeclaredObstacle::Unconfirmed { extension, member } => found

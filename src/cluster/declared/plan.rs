@@ -16,6 +16,8 @@ pub struct ExistingObjects {
     pub roles: BTreeMap<String, BTreeSet<String>>,
     /// All superusers.
     pub superusers: BTreeSet<String>,
+    /// The declared roles that have `LOGIN`.
+    pub with_login: BTreeSet<String>,
     /// All databases, each with its owner.
     pub databases: BTreeMap<String, String>,
     /// The extensions in the databases that were looked into.
@@ -99,6 +101,8 @@ impl DeclaredFacts {
             let granted = self.existing.roles.get(role);
             if granted.is_none() {
                 plan.changes.push(DeclaredChange::CreateRole { role: role.clone(), login: wanted.login });
+            } else if self.existing.with_login.contains(role) != wanted.login {
+                plan.obstacles.push(DeclaredObstacle::OtherLogin { role: role.clone(), declared: wanted.login });
             }
             self.password(role, plan);
             let missing = wanted.member_of.iter().filter(|group| granted.is_none_or(|all| !all.contains(*group)));
@@ -209,6 +213,9 @@ mod tests {
             ("own.passwords.app.state='differs'", "waits"),
             ("own.passwords.app.state='differs' others.n={}", "waits"),
             ("own.passwords.app.state='differs' others.n.passwords.app.state='differs'", "set the password of app"),
+            ("existing.with_login=['readers']", "other_login"),
+            ("own.declaration.roles.app.login=true", "other_login"),
+            ("own.declaration.roles.app.login=true existing.with_login=['app']", ""),
             ("existing.databases.shop='x'", "other_owner"),
             ("existing.databases.shop='x' own.declaration.databases.shop.owner=null", ""),
             ("existing.remembered=[]", "record which databases exist"),

@@ -207,7 +207,7 @@ impl<'a> Removal<'a> {
     fn silent(&self, view: &ClusterView) -> CtlError {
         let (name, cluster) = (&self.name, self.session.cluster);
         let next = if self.is_in_kubernetes() {
-            format!("delete its pod, then: pgherdctl forget {cluster} {name}")
+            format!("delete its pod, with --force if its node is off; then: pgherdctl forget {cluster} {name}")
         } else {
             let ttl = ClusterTiming::of(view).ttl.as_secs();
             format!(
