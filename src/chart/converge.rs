@@ -53,6 +53,17 @@ pub(super) async fn wait_for_removal(
     .await
 }
 
+/// Fails if this cluster would complete no commit with only one member of the release.
+pub(super) fn check_single_member(values: &ChartValues, view: &ClusterView) -> Result<(), Failure> {
+    let Some((settings, _)) = view.config_document().map(Dynamic::from_document) else { return Ok(()) };
+    let is_strict = settings.synchronous_mode_strict && settings.is_synchronous() && !settings.is_standby_cluster();
+    // With an external etcd, the cluster may have members outside of this release.
+    if is_strict && view.members.iter().all(|member| member.name.starts_with(&values.name)) {
+        return Err(Failure::new("with synchronous_mode_strict, a single member completes no commit"));
+    }
+    Ok(())
+}
+
 impl<'a> Convergence<'a> {
     pub(super) fn new(
         values: &'a ChartValues,
@@ -100,14 +111,7 @@ impl<'a> Convergence<'a> {
         if self.direction != Direction::Forward || replicas(set) != 1 {
             return Ok(());
         }
-        let view = self.members.view().await?;
-        let Some((settings, _)) = view.config_document().map(Dynamic::from_document) else { return Ok(()) };
-        let is_strict = settings.synchronous_mode_strict && settings.is_synchronous() && !settings.is_standby_cluster();
-        // With an external etcd, the cluster may have members outside of this release.
-        if is_strict && view.members.iter().all(|member| member.name.starts_with(&self.values.name)) {
-            return Err(Failure::new("with synchronous_mode_strict, a single member completes no commit"));
-        }
-        Ok(())
+        check_single_member(self.values, &*self.members.view().await?)
     }
 
     /// Gives the pods their new files. Replaces outdated pods that are not ready: the change may be their cure, and

@@ -89,7 +89,9 @@ impl Members {
         tokio::select! {
             status = child.wait() => match status.map_err(cannot_run)?.success() {
                 true => Ok(()),
-                false => Err(Failure::new(format!("`pgherdctl {command}` has failed, and says above why"))),
+                false => Err(Failure::new(format!(
+                    "`pgherdctl {command}` has failed, and says above why; correct the values instead of using its options"
+                ))),
             },
             failure = failure => {
                 // After this signal, the command closes its record, which would keep the next one from beginning.

@@ -79,6 +79,10 @@ async fn prepare_members(
     let Ok(members) = Members::open(values, settings) else { return Ok(false) };
     let Ok(view) = members.view().await else { return Ok(false) };
     members.check_idle(&view).await?;
+    values.check_access_rules(&view)?;
+    if values.is_strict_and_single() {
+        converge::check_single_member(values, &view)?;
+    }
     let (staying, going): (Vec<_>, Vec<_>) =
         objects.pods().await?.into_iter().partition(|pod| pod.ordinal < values.replicas.max(1));
     if !going.iter().any(|pod| view.has_lock(&pod.name)) {
@@ -125,7 +129,8 @@ async fn after(values: &ChartValues, objects: &ReleaseObjects<'_>) -> Result<(),
         Ok(()) => "the members run as before".to_owned(),
         Err(error) => format!("not all members run as before ({})", chain(&error)),
     };
-    let next = "correct the cause and upgrade again, or run `helm rollback`";
+    let next =
+        "correct the cause and upgrade again, or give `helm rollback` the last deployed revision of `helm history`";
     Err(Failure::new(format!("the upgrade has failed, and {state}; {next}")).because(why))
 }
 

@@ -7,6 +7,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::api::server_health::ServerHealth;
+use crate::cluster::{ClusterView, Member};
+use crate::config::access_rules::{NeededLogin, refuse};
 use crate::config::by_role::{PARAMETERS, SettingsRole};
 use crate::config::parameters::{self, is_controlled, units};
 use crate::config::{TimingLimits, declared, ignored, merge, yaml};
@@ -66,12 +68,40 @@ impl ChartValues {
         if let Some(new) = new.map(MemberSettings::document) {
             let shared = unusable_settings(&old["bootstrap"]["dcs"], &new["bootstrap"]["dcs"], TimingLimits::Pgherd);
             found.extend(shared.into_iter().map(|finding| finding.message));
+            found.extend(shadowed(&self.config, &new).into_iter().filter(|it| !shadowed(&old, &old).contains(it)));
         }
         if found.is_empty() {
             Ok(())
         } else {
             Err(Failure::new("correct the value `config`").because(found.join("; ")))
         }
+    }
+
+    /// Refuses rules in `pg_hba` that keep a member from replicating. With new pods, that would show only after the
+    /// switchover to one of them.
+    pub(super) fn check_access_rules(&self, view: &ClusterView) -> Result<(), Failure> {
+        let section = &SettingsRole::Primary.applied_to(&self.config)["postgresql"];
+        let rules = Vec::<String>::deserialize(&section["pg_hba"]).unwrap_or_default();
+        let user = section["authentication"]["replication"]["username"].as_str().unwrap_or("replicator");
+        let is_refused = |member: &&Member| {
+            let from = member.address().and_then(|(host, _)| host.parse().ok());
+            from.is_some() && refuse(&rules, NeededLogin { user: Some(user), database: None, from })
+        };
+        match view.members.iter().find(is_refused).filter(|_| !rules.is_empty() && self.replicas > 1) {
+            Some(member) => Err(Failure::new(format!(
+                "config.postgresql.pg_hba refuses the replication of {}: add the line `host replication {user} all scram-sha-256`",
+                member.name
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    /// Whether the values ask for a single member, and for commits that wait for a standby.
+    pub(super) fn is_strict_and_single(&self) -> bool {
+        let dcs = &self.config["bootstrap"]["dcs"];
+        let is_off =
+            |setting: &str| dcs.get(setting).is_some_and(|value| units::boolean(&merge::text(value)) == Some(false));
+        self.replicas == 1 && dcs["synchronous_mode_strict"] == true && !is_off("synchronous_mode")
     }
 
     /// The changes of the dynamic configuration. The parameters on which all members must agree always count. Of
@@ -86,6 +116,19 @@ impl ChartValues {
         let keeps_role = |(path, _): &(String, Value)| path.split('.').next() != Some("standby_cluster");
         removed.chain(changed).chain(agreed).filter(keeps_role).collect()
     }
+}
+
+/// The settings in `bootstrap.dcs.postgresql` of `values` that have no effect, because the members' `files` have others.
+fn shadowed(values: &Value, files: &Value) -> Vec<String> {
+    let own = leaves(&files["postgresql"]);
+    let is_other = |path: &String, value: &Value| own.get(path).is_some_and(|it| merge::text(it) != merge::text(value));
+    let shared = leaves(&values["bootstrap"]["dcs"]["postgresql"]).into_iter();
+    let advice = |(path, _)| {
+        format!(
+            "bootstrap.dcs.postgresql.{path} has no effect, because the members' files set that, too: move it to postgresql.{path}"
+        )
+    };
+    shared.filter(|(path, value)| !value.is_null() && is_other(path, value)).map(advice).collect()
 }
 
 /// Settings of the dynamic configuration by their paths, as for `edit-config --set`. Null removes one.
@@ -199,6 +242,41 @@ mod tests {
         assert!(ChartValues::default().check(None, Some(&too_few)).is_err());
         let config = with_parameters(&json!({"work_mem": "8MB", "max_connections": 200, "jit": false}));
         ChartValues { config, ..ChartValues::default() }.check(None, None).unwrap();
+    }
+
+    #[test]
+    fn rules_that_lock_the_standbys_out_are_refused() {
+        let data = json!({"conn_url": "postgres://10.0.0.7:5432/postgres"}).as_object().cloned().unwrap();
+        let view = ClusterView { members: vec![Member { data, ..Member::unknown("a".into()) }], ..Default::default() };
+        let (clients, standbys) = ("host all all all md5", "hostssl replication replicator 10.0.0.0/8 md5");
+        for (section, replicas, is_refused) in [
+            (json!({}), 3, false),
+            (json!({"pg_hba": [clients, standbys]}), 3, false),
+            (json!({"pg_hba": [clients]}), 3, true),
+            (json!({"pg_hba": [clients]}), 1, false),
+            (json!({"pg_hba": [standbys], "pg_hba_primary": [clients]}), 3, true),
+            (json!({"pg_hba": [standbys], "authentication": {"replication": {"username": "standby"}}}), 3, true),
+        ] {
+            let values = ChartValues { config: json!({"postgresql": section}), replicas, ..ChartValues::default() };
+            assert_eq!(values.check_access_rules(&view).is_err(), is_refused, "{section}, {replicas}");
+        }
+    }
+
+    #[test]
+    fn a_shared_setting_that_the_files_override_is_refused() {
+        let own = json!({"pg_hba": ["host all all all md5"], "pg_ident": ["a b c"], "parameters": {"ssl": "on"}});
+        for (shared, is_refused) in [
+            (json!({"pg_hba": ["hostssl all all all md5"]}), true),
+            (json!({"pg_ident": ["d e f"]}), true),
+            (json!({"parameters": {"ssl": "off"}}), true),
+            (json!({"parameters": {"ssl": "on", "work_mem": "8MB"}}), false),
+        ] {
+            let config = json!({"bootstrap": {"dcs": {"postgresql": shared}}});
+            let files = settings(&json!({"postgresql": own, "bootstrap": config["bootstrap"]}));
+            let values = ChartValues { config, ..ChartValues::default() };
+            assert_eq!(values.check(None, Some(&files)).is_err(), is_refused, "{shared}");
+            assert!(values.check(Some(&files), Some(&files)).is_ok(), "an older release has run with {shared}");
+        }
     }
 
     #[test]

@@ -87,6 +87,9 @@ fn a_parent_chart_has_two_clusters() {
     let all = objects(parent.path(), &json!({"one": named("a"), "two": named("b"), "off": {"enabled": false}}));
     assert_eq!(all.len(), 2 * objects(&chart(), &json!({})).len());
     assert_eq!(all["Service b"]["spec"]["selector"]["cluster-name"], "b");
+    let unnamed = json!({"one": {"enabled": true}, "two": {"enabled": true}, "off": {"enabled": false}});
+    let refusal = try_render(parent.path(), &unnamed).expect("Helm is installed").unwrap_err();
+    assert!(refusal.contains("give each its own fullnameOverride"), "{refusal}");
 }
 
 #[test]

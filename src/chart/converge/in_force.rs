@@ -114,6 +114,7 @@ impl Convergence<'_> {
         let shown = view::members(&self.values.name, Groups::Plain, view, false);
         let health = Health::of(&Facts { servers: Some(&reports), ..Facts::of(&shown, 0) });
         let cause = health.present().find(|condition| condition.kind.topic == "declared");
-        Some(cause.map_or_else(|| format!("{name} is not as declared"), |condition| condition.text.clone()))
+        let Some(cause) = cause else { return Some(format!("{name} is not as declared")) };
+        Some(cause.advice.first().map_or_else(|| cause.text.clone(), |step| format!("{}; {step}", cause.text)))
     }
 }

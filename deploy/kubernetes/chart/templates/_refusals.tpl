@@ -4,6 +4,12 @@
 {{- if gt (len $r.name) 52 }}
 {{- fail (printf "Kubernetes creates no pods for the name %s, which has more than 52 characters: set fullnameOverride" $r.name) }}
 {{- end }}
+{{- /* All subcharts of a release see the same map `.Release`. Helm would merge their objects without a word. */}}
+{{- $owner := printf "pgherd/%s" $r.name }}
+{{- if ne (get .Release $owner | default .Template.BasePath) .Template.BasePath }}
+{{- fail (printf "two subcharts would be the one cluster %s: give each its own fullnameOverride" $r.name) }}
+{{- end }}
+{{- $_ := set .Release $owner .Template.BasePath }}
 {{- range list "consul" "etcd" "exhibitor" "name" "scope" "zookeeper" }}
 {{- if hasKey $.Values.config . }}
 {{- fail (printf "remove config.%s: the chart sets all names, and the DCS can only be Kubernetes or etcd3" .) }}

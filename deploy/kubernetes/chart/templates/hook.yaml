@@ -79,6 +79,11 @@ metadata:
     helm.sh/hook-output-log-policy: hook-failed
 spec:
   backoffLimit: 0
+  {{- if semverCompare ">=1.26-0" $.Capabilities.KubeVersion.Version }}
+  # After an eviction, a new pod goes on from the present state.
+  podFailurePolicy:
+    rules: [{action: Ignore, onPodConditions: [{type: DisruptionTarget, status: "True"}]}]
+  {{- end }}
   {{- if eq $step "before" }}
   # An image that cannot be pulled fails the upgrade here, before anything has changed.
   activeDeadlineSeconds: {{ $seconds }}

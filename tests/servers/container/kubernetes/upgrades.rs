@@ -125,7 +125,12 @@ const WRONG_PARAMETERS: &[Mistake] = &[
     ("missing library", "config: {postgresql: {parameters: {shared_preload_libraries: absent}}}", "absent"),
     ("invalid parameter", "config: {postgresql: {parameters: {work_mem: plenty}}}", "work_mem"),
     ("unknown parameter", "config: {postgresql: {parameters: {wrok_mem: 9MB}}}", "wrok_mem"),
-    ("no rule for replication", "config: {postgresql: {pg_hba: [host all all all scram-sha-256]}}", "pg_hba.conf"),
+    ("no rule for replication", "config: {postgresql: {pg_hba: [host all all all scram-sha-256]}}", "pg_hba refuses"),
+    (
+        "unusable rule for replication",
+        "config: {postgresql: {pg_hba: [host all all all scram-sha-256, host replication all all ident]}}",
+        "cannot log in",
+    ),
     ("other port", "config: {postgresql: {listen: '0.0.0.0:5433'}}", "port"),
 ];
 
