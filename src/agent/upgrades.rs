@@ -143,7 +143,8 @@ impl Upgrades {
         }
         if self.shared.read(|state| state.settings.sites.is_some()) && !order.rehearse && !order.try_start {
             return refused(
-                "the cluster has two sites: remove the one that follows, and create it again afterwards".into(),
+                "the cluster has two sites: see `Major upgrades` in the chapter `Two data centres` of the manual"
+                    .into(),
             );
         }
         if self.shared.read(|state| state.settings.is_standby_cluster()) {

@@ -18,6 +18,7 @@ mod recovery;
 mod restore;
 mod shards;
 mod termination;
+mod versions;
 
 use clients::{Clients, Work};
 use fixture::{DATABASE, Groups, LIMIT, real_citus};

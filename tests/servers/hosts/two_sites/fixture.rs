@@ -41,7 +41,13 @@ pub struct Sites<'a> {
 
 /// Creates two sites with `size` hosts each, with one command on each host.
 pub fn with_sites(size: usize, has_backups: bool, test: impl FnOnce(&mut Sites<'_>)) {
+    with_sites_of(pg_bin(), size, has_backups, test);
+}
+
+/// The same with these programs of PostgreSQL.
+pub fn with_sites_of(postgres: PathBuf, size: usize, has_backups: bool, test: impl FnOnce(&mut Sites<'_>)) {
     lab::run(|lab| {
+        lab.postgres = Some(postgres);
         let line = LongLine::to(HOSTS..2 * HOSTS + 1, Duration::from_millis(30));
         let create = |lab: &mut Lab, site: usize, args: &[String]| {
             let (first, repository) = (site * HOSTS, lab.dir(0).with_file_name(NAMES[site]).display().to_string());

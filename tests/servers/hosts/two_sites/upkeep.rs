@@ -3,9 +3,11 @@
 use pgherd::ctl::conditions::two_sites::SITE_DISOWNED;
 use std::time::{Duration, Instant};
 
-use super::fixture::{EAST, Sites, WEST, with_sites};
-use crate::hosts::lab::text;
+use super::fixture::{EAST, Sites, WEST, with_sites, with_sites_of};
+use crate::hosts::lab::{join_arguments, text};
 use crate::support::network::{address, shell};
+use crate::support::pages::section;
+use crate::support::prerequisites::postgres_version;
 use crate::support::writer::Writer;
 use crate::views::wait_named;
 
@@ -163,5 +165,35 @@ fn a_password_is_rotated_only_when_the_other_site_has_it() {
             let done = rotate("--new-password-file", "60");
             assert!(done.status.success(), "{user}: {done:?}");
         }
+    });
+}
+
+#[test]
+fn both_sites_reach_the_next_major_version_as_the_book_says() {
+    with_sites_of(postgres_version(14).unwrap(), 2, true, |sites| {
+        let refused = sites.lab.ctl(0, &["upgrade", "demo", "--to", "15", "--yes"]);
+        assert!(!refused.status.success() && text(&refused).contains("cannot follow an upgrade"), "{refused:?}");
+        let page = section("two_sites", "Major upgrades");
+        let mut printed = String::new();
+        for line in page.blocks().concat().replace("18", "15").lines() {
+            let mut args = Vec::from_iter(line.split(' ').skip(1));
+            args.extend((args[0] != "invite").then_some("--yes"));
+            printed = sites.succeeds(EAST, &args);
+        }
+        sites.lab.postgres = postgres_version(15);
+        for host in sites.hosts(WEST) {
+            sites.lab.stop(host);
+            let reset = sites.lab.set_up(host, &["reset", "--force"]);
+            assert!(reset.status.success(), "{reset:?}");
+        }
+        let repository = sites.lab.dir(0).with_file_name("west-15").display().to_string();
+        shell(&format!("install -d -o postgres {repository}"));
+        let line = join_arguments(printed.lines().find(|line| line.contains("--standby-of")).unwrap());
+        sites.lab.start(3, &Vec::from_iter(line.iter().map(String::as_str).chain(["--backup", &repository])));
+        sites.lab.join(4, 3, &[]);
+        sites.settle();
+        sites.succeeds(EAST, &["switchover", "--site", "west", "--yes"]);
+        sites.assert_all_rows();
+        assert!(sites.query(sites.leader(WEST), "SHOW server_version").starts_with("15."));
     });
 }
