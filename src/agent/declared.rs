@@ -60,7 +60,7 @@ impl DeclaredObjects {
     /// A reload begins a round at once.
     async fn follow_declaration(&self, mut reloads: watch::Receiver<Arc<LocalConfig>>) {
         let (mut last, mut fitted) = (Declaration::default(), BTreeMap::new());
-        let (mut due, mut pause) = (Instant::now(), TICK);
+        let (mut due, mut pause, mut comparison_due) = (Instant::now(), TICK, Instant::now());
         loop {
             sleep(TICK).await;
             let declaration = self.server.installation().config().declared.clone();
@@ -73,7 +73,13 @@ impl DeclaredObjects {
                 (due, pause) = (Instant::now(), TICK);
             }
             match view {
-                None => self.publish(Vec::new()),
+                None => {
+                    self.publish(Vec::new());
+                    if Instant::now() >= comparison_due {
+                        let has_compared = self.compare_files(declaration, &mut fitted).await.is_ok();
+                        comparison_due = Instant::now() + if has_compared { PERIOD } else { REPORT_LIMIT };
+                    }
+                }
                 Some(view) if Instant::now() >= due => {
                     let is_complete = self.round(&declaration, &view, &mut fitted).await;
                     due = Instant::now() + if is_complete { PERIOD } else { pause };
@@ -83,6 +89,15 @@ impl DeclaredObjects {
                 Some(_) => {}
             }
         }
+    }
+
+    /// Notes which passwords a standby's files fit. After a failover, that shows whether a file is newer than the role.
+    async fn compare_files(&self, declaration: Declaration, fitted: &mut BTreeMap<String, i64>) -> Result<(), PgError> {
+        if declaration.roles.values().any(|role| role.password_file.is_some()) {
+            let session = self.server.installation().connect_local(None, "Patroni", CONNECT_LIMIT).await?;
+            note_fitting(&declared::inspect(&session, declaration).await?.0, fitted);
+        }
+        Ok(())
     }
 
     /// The cluster, if this member may change its data now.
@@ -140,11 +155,7 @@ impl DeclaredObjects {
                 Err(error) => failures.push(failed(&format!("read the extensions of {name}"), &error)),
             }
         }
-        for (role, state) in &own.passwords {
-            if let PasswordState::Fits { version } = state {
-                fitted.insert(role.clone(), *version);
-            }
-        }
+        note_fitting(&own, fitted);
         let facts = DeclaredFacts { own, existing, fitted: fitted.clone(), ..DeclaredFacts::default() };
         let mut plan = self.plan(facts, view).await;
         for change in std::mem::take(&mut plan.changes) {
@@ -214,6 +225,14 @@ impl DeclaredObjects {
             }
         }
         self.shared.update(|state| state.declared_obstacles = obstacles);
+    }
+}
+
+fn note_fitting(own: &DeclaredReport, fitted: &mut BTreeMap<String, i64>) {
+    for (role, state) in &own.passwords {
+        if let PasswordState::Fits { version } = state {
+            fitted.insert(role.clone(), *version);
+        }
     }
 }
 

@@ -54,9 +54,16 @@ pub(super) async fn wait_for_removal(
 }
 
 /// Fails if this cluster would complete no commit with only one member of the release.
-pub(super) fn check_single_member(values: &ChartValues, view: &ClusterView) -> Result<(), Failure> {
+/// `becomes_strict`: the upgrade will set `synchronous_mode_strict`.
+pub(super) fn check_single_member(
+    values: &ChartValues,
+    view: &ClusterView,
+    becomes_strict: bool,
+) -> Result<(), Failure> {
     let Some((settings, _)) = view.config_document().map(Dynamic::from_document) else { return Ok(()) };
-    let is_strict = settings.synchronous_mode_strict && settings.is_synchronous() && !settings.is_standby_cluster();
+    let is_strict = (settings.synchronous_mode_strict || becomes_strict)
+        && settings.is_synchronous()
+        && !settings.is_standby_cluster();
     // With an external etcd, the cluster may have members outside of this release.
     if is_strict && view.members.iter().all(|member| member.name.starts_with(&values.name)) {
         return Err(Failure::new("with synchronous_mode_strict, a single member completes no commit"));
@@ -111,7 +118,7 @@ impl<'a> Convergence<'a> {
         if self.direction != Direction::Forward || replicas(set) != 1 {
             return Ok(());
         }
-        check_single_member(self.values, &*self.members.view().await?)
+        check_single_member(self.values, &*self.members.view().await?, false)
     }
 
     /// Gives the pods their new files. Replaces outdated pods that are not ready: the change may be their cure, and

@@ -90,7 +90,7 @@ impl Members {
             status = child.wait() => match status.map_err(cannot_run)?.success() {
                 true => Ok(()),
                 false => Err(Failure::new(format!(
-                    "`pgherdctl {command}` has failed, and says above why; correct the values instead of using its options"
+                    "`pgherdctl {command}` has failed, and says above why; change the values, not its options"
                 ))),
             },
             failure = failure => {

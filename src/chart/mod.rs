@@ -81,7 +81,8 @@ async fn prepare_members(
     members.check_idle(&view).await?;
     values.check_access_rules(&view)?;
     if values.is_strict_and_single() {
-        converge::check_single_member(values, &view)?;
+        let becomes_strict = settings.document()["bootstrap"]["dcs"]["synchronous_mode_strict"] != true;
+        converge::check_single_member(values, &view, becomes_strict)?;
     }
     let (staying, going): (Vec<_>, Vec<_>) =
         objects.pods().await?.into_iter().partition(|pod| pod.ordinal < values.replicas.max(1));

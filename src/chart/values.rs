@@ -89,7 +89,8 @@ impl ChartValues {
         };
         match view.members.iter().find(is_refused).filter(|_| !rules.is_empty() && self.replicas > 1) {
             Some(member) => Err(Failure::new(format!(
-                "config.postgresql.pg_hba refuses the replication of {}: add the line `host replication {user} all scram-sha-256`",
+                "config.postgresql.pg_hba refuses the replication of {}: add the line `host replication {user} all \
+                 scram-sha-256`",
                 member.name
             ))),
             None => Ok(()),
@@ -118,14 +119,15 @@ impl ChartValues {
     }
 }
 
-/// The settings in `bootstrap.dcs.postgresql` of `values` that have no effect, because the members' `files` have others.
+/// The settings in `bootstrap.dcs.postgresql` of `values` that the members' `files` override.
 fn shadowed(values: &Value, files: &Value) -> Vec<String> {
     let own = leaves(&files["postgresql"]);
     let is_other = |path: &String, value: &Value| own.get(path).is_some_and(|it| merge::text(it) != merge::text(value));
     let shared = leaves(&values["bootstrap"]["dcs"]["postgresql"]).into_iter();
     let advice = |(path, _)| {
         format!(
-            "bootstrap.dcs.postgresql.{path} has no effect, because the members' files set that, too: move it to postgresql.{path}"
+            "bootstrap.dcs.postgresql.{path} has no effect, because the members' files set that, too: move it \
+             to postgresql.{path}"
         )
     };
     shared.filter(|(path, value)| !value.is_null() && is_other(path, value)).map(advice).collect()

@@ -4,8 +4,8 @@
 //! The [`runner`] does the rest for all of them: it records each phase, cancels, goes on after a crash, and alone
 //! decides that an operation is done. It stores no plan and undoes nothing, because a failover can outdate any plan.
 //! The leader's agent runs the procedures that need its data from its [`queue`], beside the loop, which never waits for
-//! one. `pgherdctl` runs [`roll`], [`leave`], [`password`], [`way_back`], [`pairing`] and [`link`], and `pgherd up` runs
-//! [`generation`].
+//! one. `pgherdctl` runs [`roll`], [`leave`], [`password`], [`way_back`], [`pairing`] and [`link`], and `pgherd up`
+//! runs [`generation`].
 //!
 //! To add an operation of the agent, write its file, give it a variant and a row in `cluster/operations/order.rs`, and
 //! a line in [`carry_out`]. `POST /operations` and `pgherdctl op` know it then. Each procedure also needs a row in the

@@ -1,5 +1,7 @@
-//! The procedures that make two clusters a pair of sites, and that separate them. Each writes the dynamic configurations
-//! of both, and chooses its phase from what these have, so a repeated command goes on where another has ended.
+//! The procedures that make two clusters a pair of sites, and that separate them. Each writes the dynamic
+//! configurations of both, and chooses its phase from what these have, so a repeated command goes on where another has
+//! ended.
+//!
 //! Elsewhere: `ctl/change/two_sites/pairing.rs` has the checks and the questions.
 
 use std::time::Duration;

@@ -281,7 +281,9 @@ mod tests {
 
     #[test]
     fn a_point_succeeds_only_if_each_group_has_archived_it() {
-        let usual = serde_json::json!({"stanza": "s", "backup": "b", "ended": 0, "timeline": 1, "size_bytes": 0, "free_bytes": 0});
+        let usual = serde_json::json!({
+            "stanza": "s", "backup": "b", "ended": 0, "timeline": 1, "size_bytes": 0, "free_bytes": 0,
+        });
         let plan = |why: Option<&str>, has_unarchived_wal| RestorePlan {
             unknown_wal: why.map(str::to_owned),
             has_unarchived_wal,

@@ -310,13 +310,14 @@ fn check_distinct(view: &ClusterView, list: &ServerList, name: &str) -> Result<(
 /// A host that waits for a seat has not opened its ports for etcd. A newcomer with the same ones would count as its
 /// successor, and end its membership. A real successor also has the port of its REST API.
 fn check_etcd_ports(view: &ClusterView, list: &ServerList, request: &JoinRequest) -> Result<(), JoinRefusal> {
-    let is_requested = |url: &str| {
+    let is_at = |url: &str, ports: &[u16]| {
         let place = parse_conn_url(url).map(|(host, port, _)| (host.parse(), port));
-        place.is_some_and(|(host, port)| host == Ok(request.address) && request.ports.contains(&port))
+        place.is_some_and(|(host, port)| host == Ok(request.address) && ports.contains(&port))
     };
+    let (member_ports, etcd_ports) = request.ports.split_at(request.ports.len().saturating_sub(2));
     let is_neighbour = |member: &&Member| {
-        let has_same_ports = list.hosts.get(member.name.as_str()).is_some_and(|url| is_requested(url));
-        member.name != *request.name && has_same_ports && !member.api_url().is_none_or(is_requested)
+        let has_same_ports = list.hosts.get(member.name.as_str()).is_some_and(|url| is_at(url, etcd_ports));
+        member.name != *request.name && has_same_ports && member.api_url().is_some_and(|url| !is_at(url, member_ports))
     };
     match view.members_of_all_groups().find(is_neighbour) {
         Some(member) => {

@@ -22,6 +22,7 @@ use pgherd_api::login::{DatabaseUser, LoginResult};
 use pgherd_cluster::operations::order::Claim;
 use pgherd_cluster::rotation::{USUAL_WAIT, sharing_groups};
 use pgherd_cluster::sites::SiteRecord;
+use pgherd_cluster::upgrade::UpgradeRecord;
 use pgherd_cluster::{ClusterView, MemberName};
 use pgherd_config::CtlConfig;
 use pgherd_operations::password::CheckFailure;
@@ -225,6 +226,9 @@ impl Rotation<'_> {
             self.session.result(&format!("Would set the new password of role {role} on the leader{whose}"))?;
             self.session.result(&format!("Would wait for a change of the files in {setting} of every member"))?;
             return Ok(Exit::Done);
+        }
+        if UpgradeRecord::of(&self.view).is_some_and(|upgrade| !upgrade.is_settled(self.view.system_id().as_ref())) {
+            self.session.warn("keep a copy of the old password: `upgrade --back` needs it in the members' files")?;
         }
         let question = format!("Set a new password for role {role} of cluster {}?", self.session.cluster);
         self.context.confirm(&question, self.is_forced).await?;

@@ -1,5 +1,5 @@
-//! The model of a restore of all Citus groups. The simulated cluster is the coordinator, and runs its real part. The part
-//! of the one worker follows the coordinator's record.
+//! The model of a restore of all Citus groups. The simulated cluster is the coordinator, and runs its real part. The
+//! part of the one worker follows the coordinator's record.
 
 use std::sync::Weak;
 

@@ -125,7 +125,8 @@ async fn shards_move_without_an_error() {
 async fn a_move_begins_again_after_a_failover_of_its_source() {
     let mut groups = configured(Pgherd, &[0, 1, 1, 2]);
     groups.start(0..3).await;
-    groups.run("SET citus.shard_count = 2; CREATE TABLE t (id int PRIMARY KEY); SELECT create_distributed_table('t', 'id')").await;
+    groups.run("CREATE TABLE t (id int PRIMARY KEY)").await;
+    groups.run("SELECT create_distributed_table('t', 'id', shard_count := 2)").await;
     groups.run("INSERT INTO t SELECT generate_series(1, 1000)").await;
     groups.start([3]).await;
     groups.wait_whole().await;

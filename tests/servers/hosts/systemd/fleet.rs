@@ -59,8 +59,8 @@ fn the_template_has_a_usable_file_and_script() {
     network::shell(&format!("printf %s {} | shellcheck - >&2", shell_quote(content(2))));
 }
 
-/// Stand-ins for the programs that the template's script calls. Each notes its call, and time passes 2,000 times faster.
-/// The group ends the machine after 60 requests for its liveness.
+/// Stand-ins for the programs that the template's script calls. Each notes its call, and time passes 2,000 times
+/// faster. The group ends the machine after 60 requests for its liveness.
 const STAND_INS: &str = r#"
     cat() { echo i-7; }
     sleep() { command sleep "$(($1 * 5))e-4"; }

@@ -183,7 +183,7 @@ fn both_sites_reach_the_next_major_version_as_the_book_says() {
         sites.lab.postgres = postgres_version(15);
         for host in sites.hosts(WEST) {
             sites.lab.stop(host);
-            let reset = sites.lab.set_up(host, &["reset", "--force"]);
+            let reset = sites.lab.set_up(host, &["reset", "--force", "--yes"]);
             assert!(reset.status.success(), "{reset:?}");
         }
         let repository = sites.lab.dir(0).with_file_name("west-15").display().to_string();
