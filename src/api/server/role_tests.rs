@@ -60,6 +60,7 @@ fn documented_orders() -> Vec<(Value, Needs)> {
         "create_link" | "refresh_link" | "cut_over" | "repair_link" => json!({"do": name, "link": "shop"}),
         "upgrade" => json!({"do": name, "to": 18}),
         "leave" | "forget" => json!({"do": name, "member": "pg2"}),
+        "adopt_site" | "remove_site" => json!({"do": name, "site": "west", "is_lost": false}),
         _ => json!({"do": name}),
     };
     documented(4).into_iter().map(|(name, needs)| (body(&name), needs)).collect()
