@@ -73,9 +73,9 @@ pub enum Order {
     },
     /// Remove the standby site of two.
     RemoveSite {
-        /// Its name.
+        /// The name of the site to remove.
         site: String,
-        /// It does not answer, so it keeps its record.
+        /// That site does not answer, so it keeps its record.
         is_lost: bool,
     },
     /// Stop a member and remove it.

@@ -22,7 +22,7 @@ pub(crate) async fn check_members(session: &ClusterSession<'_>, is_forced: bool)
     check(session, Claim::Members, is_forced).await
 }
 
-/// The same for any claim.
+/// Fails if another operation holds this claim. A forced command only gets a warning.
 pub(crate) async fn check(session: &ClusterSession<'_>, claim: Claim, is_forced: bool) -> Result<(), CtlError> {
     let claims = [claim];
     // The command has the claim itself, or works for one that has.

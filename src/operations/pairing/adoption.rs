@@ -32,9 +32,9 @@ pub enum AdoptionPhase {
 /// A cluster as the command has found it, and the record that it is to have.
 #[derive(Clone, Debug)]
 pub struct NewSite {
-    /// Its keys.
+    /// The keys that the cluster had when the command began.
     pub before: ClusterView,
-    /// The same as in `before`, if an interrupted command has written it.
+    /// The record of both sites. If an interrupted command has written one, this is the record in `before`.
     pub record: SiteRecord,
 }
 

@@ -44,7 +44,7 @@ pub fn with_sites(size: usize, has_backups: bool, test: impl FnOnce(&mut Sites<'
     with_sites_of(pg_bin(), size, has_backups, test);
 }
 
-/// The same with these programs of PostgreSQL.
+/// Creates two sites whose servers run the PostgreSQL programs in the directory `postgres`.
 pub fn with_sites_of(postgres: PathBuf, size: usize, has_backups: bool, test: impl FnOnce(&mut Sites<'_>)) {
     lab::run(|lab| {
         lab.postgres = Some(postgres);
