@@ -11,7 +11,7 @@ use pgherd_config::Dynamic;
 
 use super::decision::{Level, Note, Step, Task, Verdict};
 use super::memory::{Memory, RewindState};
-use super::observation::{LockOutcome, Observation, StepOutcomes};
+use super::observation::{FailsafePeer, LockOutcome, Observation, StepOutcomes};
 use super::reason::Reason;
 use super::sites;
 
@@ -178,6 +178,13 @@ impl<'a> Context<'a> {
             (None, Some(control)) => IN_RECOVERY.contains(&control.cluster_state.as_str()),
             (None, None) => false,
         }
+    }
+
+    /// The primary without the DCS to which this member has given a promise that is still valid. A primary gives no
+    /// promises.
+    pub(super) fn promised_leader(&self) -> Option<&'a FailsafePeer> {
+        let leader = self.seen.failsafe_peer.as_ref()?;
+        (leader.is_promised(self.seen) && !self.is_primary()).then_some(leader)
     }
 
     /// Whether the local server is out of recovery. When it does not respond, the postmaster and the last known role

@@ -65,16 +65,9 @@ fn advance_cascading_slots(cx: &mut Context<'_>) {
     slots::advance_physical(cx, &reported);
 }
 
-/// The primary without the DCS to which this member has given a promise that is still valid. A primary gives no
-/// promises.
-pub(super) fn promised_leader<'a>(cx: &Context<'a>) -> Option<&'a FailsafePeer> {
-    let leader = cx.seen.failsafe_peer.as_ref()?;
-    (leader.is_promised(cx.seen) && !cx.is_primary()).then_some(leader)
-}
-
 /// The end of a promise is no event, but another member may have to lead from then on.
 pub(super) fn wake_at_promise_end(cx: &mut Context<'_>) {
-    if let Some(leader) = promised_leader(cx) {
+    if let Some(leader) = cx.promised_leader() {
         cx.wake_within(leader.promised_ms(cx.seen));
     }
 }
@@ -82,7 +75,7 @@ pub(super) fn wake_at_promise_end(cx: &mut Context<'_>) {
 /// The observation with the promised primary as the leader, if the DCS knows none. It does not apply after this member
 /// has created the leader key: then the race decides.
 pub(super) fn with_failsafe_leader(cx: &Context<'_>) -> Option<Observation> {
-    let leader = promised_leader(cx).filter(|_| !cx.in_standby_cluster() && cx.done().acquire.is_none())?;
+    let leader = cx.promised_leader().filter(|_| !cx.in_standby_cluster() && cx.done().acquire.is_none())?;
     let mut view: ClusterView = cx.view().filter(|view| view.is_unlocked())?.clone();
     view.leader = Some(LeaderKey { name: leader.name.clone(), version: Default::default(), session: None });
     if let Some(slots) = &leader.slots {
@@ -114,7 +107,7 @@ fn as_member(leader: &FailsafePeer) -> Member {
 /// For a standby that cannot reach the DCS either: it follows the promised primary, unless it already streams, and
 /// advances its slots. No slot is created or dropped, and the server is not restarted.
 pub(super) fn follow_failsafe_leader(cx: &mut Context<'_>) -> RuleResult {
-    let leader = promised_leader(cx).filter(|_| !cx.is_paused() && !cx.in_standby_cluster());
+    let leader = cx.promised_leader().filter(|_| !cx.is_paused() && !cx.in_standby_cluster());
     let Some(leader) = leader else { return PASS };
     let is_settled = cx.seen.task.is_none() && cx.memory.bootstrap.is_none() && cx.memory.demotion.is_none();
     if !is_settled || !cx.is_alive() || !cx.instance().accepts_connections {

@@ -214,13 +214,13 @@ fn defining_module(module: &str, path: &str, imports: &Imports) -> Option<String
     None
 }
 
-/// The modules whose items this module uses. A module and those below it belong together and do not count.
+/// The modules whose items this module uses. The modules above it do not count: it is a part of them.
 fn used_modules(module: &str, text: &str, imports: &Imports) -> BTreeSet<String> {
     let is_path = |c: char| c.is_alphanumeric() || c == '_' || c == ':';
     let written = text.split(|c| !is_path(c)).filter(|word| word.contains("::")).map(|word| word.trim_matches(':'));
     let paths = imports[module].values().map(String::as_str).chain(written).filter(|path| !path.is_empty());
     let used = paths.filter_map(|path| defining_module(module, path, imports));
-    used.filter(|other| !contains(module, other) && !contains(other, module)).collect()
+    used.filter(|other| !contains(other, module)).collect()
 }
 
 fn contains(outer: &str, inner: &str) -> bool {

@@ -107,7 +107,7 @@ fn is_barred_by_failsafe(cx: &mut Context<'_>) -> bool {
 /// Whether a promise to a primary without the DCS is valid. It may have been given while this member created the leader
 /// key.
 pub(crate) fn has_promised(cx: &mut Context<'_>) -> bool {
-    let Some(leader) = failsafe::promised_leader(cx) else { return false };
+    let Some(leader) = cx.promised_leader() else { return false };
     let end = cx.time_in(leader.promised_ms(cx.seen));
     cx.info(format!("not racing before {end}: {} leads in failsafe mode", leader.name));
     failsafe::wake_at_promise_end(cx);

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 
 use crate::context::Context;
 use crate::decision::{Step, Task};
-use crate::failsafe;
 use crate::reason::Reason;
 use pgherd_cluster::{ClusterView, Member, SlotAdvance, SlotCopyUpdate, SlotState, Upstream, WantedSlot};
 
@@ -76,7 +75,7 @@ pub(super) fn order(cx: &mut Context<'_>, view: &ClusterView, wanted: &[WantedSl
         cx.step(Step::UpdateSlotCopies(update));
     }
     // A primary that continues in failsafe mode is not asked for new copies.
-    if failsafe::promised_leader(cx).is_some() { None } else { copy(cx, missing, primary) }
+    if cx.promised_leader().is_some() { None } else { copy(cx, missing, primary) }
 }
 
 /// The work for the existing copies, and the slots that must still be copied. `None`: nothing can be done.

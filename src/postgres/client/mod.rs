@@ -8,6 +8,7 @@ pub mod libpq;
 pub mod limits;
 pub mod passwords;
 pub mod pgpass;
+pub(crate) mod present_passwords;
 pub mod primary_check;
 pub mod query;
 pub mod replication;

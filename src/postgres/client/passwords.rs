@@ -64,7 +64,8 @@ pub async fn are_set(client: &Client, verifiers: &[Verifier<'_>]) -> Result<bool
     Ok(true)
 }
 
-async fn stored(client: &Client, role: &str) -> Result<Option<String>, PgError> {
+/// The role's verifier; `None`: the role does not exist, or has no password.
+pub(crate) async fn stored(client: &Client, role: &str) -> Result<Option<String>, PgError> {
     let query = "SELECT rolpassword FROM pg_catalog.pg_authid WHERE rolname OPERATOR(pg_catalog.=) $1";
     Ok(in_time(WHAT, client.query_opt(query, &[&role])).await?.and_then(|row| row.get(0)))
 }

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use pgherd_cluster::PostgresState;
 use pgherd_cluster::tags::is_truthy;
 use pgherd_config::backup::BACKUP_METHOD;
-use pgherd_config::{BootstrapConfig, Credentials, PostgresConfig, Secret};
+use pgherd_config::{BootstrapConfig, Credentials, Secret};
 
 use super::clone::{python_text, restore_configuration};
 use super::{new_access, unnamed_user};
@@ -302,24 +302,6 @@ pub async fn post_bootstrap(
 
 fn non_empty(text: Option<&str>) -> Option<&str> {
     text.filter(|text| !text.is_empty())
-}
-
-/// Gives the configured users their present passwords in data from an earlier time. The old ones would lock the agents
-/// out, and let in a host that was shut out since.
-pub(crate) async fn renew_passwords(config: &PostgresConfig, client: &Client) -> Result<(), PgError> {
-    passwords::silence(client).await?;
-    // This server lacks the cluster's settings, and before version 14 the default is MD5. Every method accepts SCRAM.
-    execute(client, "SET password_encryption = 'scram-sha-256'").await?;
-    let mut verifiers = Vec::new();
-    for user in config.rewind.iter().chain([&config.replication, &config.superuser]) {
-        let password = non_empty(user.password.as_ref().map(Secret::reveal));
-        let Some((name, password)) = non_empty(user.username.as_deref()).zip(password) else { continue };
-        let query = "SELECT 1 FROM pg_catalog.pg_authid WHERE rolname = $1 AND rolpassword IS NOT NULL";
-        if in_time("statement about users", client.query_opt(query, &[&name])).await?.is_some() {
-            verifiers.push((name, Secret::new(passwords::verifier(client, name, password).await?)));
-        }
-    }
-    passwords::set(client, &Vec::from_iter(verifiers.iter().map(|(name, verifier)| (*name, verifier)))).await
 }
 
 /// Creates a role, or changes it to these attributes. Sends only a verifier of the password, so that the clear text

@@ -21,8 +21,8 @@ use crate::backup::backup_engine;
 use crate::backup::backup_job::{NICENESS, RestoreJob, RestorePlace, RestorePurpose};
 use crate::citus::restore::{IDLE_LIBRARY, detach_part, renew_login};
 use crate::client::connection::{self, PgSession};
+use crate::client::present_passwords;
 use crate::client::replication::parse_history;
-use crate::create::bootstrap::renew_passwords;
 use crate::create::bootstrap::subscriptions::{self, SlotOwner};
 use crate::data::control_data::ControlReport;
 use crate::data::data_dir_removal::{self, RetentionLimits, link_target};
@@ -126,7 +126,7 @@ async fn restore_all(
         if let Some(part) = &wanted.part {
             detach_part(&server.params(None), part).await?;
         }
-        renew_passwords(&installation.config(), &session).await
+        present_passwords::renew(&installation.config(), &session).await
     };
     server.run(&[], adapt, cancel).await?;
     // Start once more and replay to the end of the copy's own WAL. This creates a second new timeline, whose history
