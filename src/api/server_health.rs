@@ -65,6 +65,12 @@ pub struct ServerHealth {
     /// The data from before the cluster's last upgrade, if this host has them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub old_data: Option<OldData>,
+    /// The major version (17) of those data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub old_version: Option<u32>,
+    /// After an upgrade: the earlier major versions (17) whose programs the agent finds; `None`: unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub earlier_versions: Option<Vec<u32>>,
     /// The version of the agent's program file, if that was replaced since the agent started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub installed_agent: Option<String>,

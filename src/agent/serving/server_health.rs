@@ -27,6 +27,7 @@ use pgherd_io::files::free_bytes;
 use pgherd_io::spawn;
 use pgherd_postgres::client::connection::{CONNECT_LIMIT, PgSession};
 use pgherd_postgres::client::query;
+use pgherd_postgres::installation::Installation;
 use pgherd_postgres::staging::major_upgrade;
 use pgherd_postgres::{Server, declared, version};
 
@@ -148,22 +149,10 @@ impl ServerHealthReader {
             removal: Some(removal),
         };
         health.overrides = overridden.into_iter().map(of_server).collect();
-        let (server, slots) = (Arc::clone(&self.server), std::mem::take(&mut health.slots));
-        let unmeasured = slots.clone();
-        let held = Arc::clone(&permit);
+        let (server, slots, held) = (Arc::clone(&self.server), health.slots.clone(), Arc::clone(&permit));
         let measured = spawn::blocking(move || {
             let _permit = held;
-            let installation = server.installation();
-            let (wal_dir, major) = (installation.wal_dir(), version::of_data_dir(&installation.data_dir()));
-            let installed = Handle::current().block_on(installation.programs_version()).ok();
-            let installed = installed.filter(|installed| major == Some(version::major(*installed)));
-            let later = major.map_or(0, |major| major / 10_000 + 1)..LATEST_MAJOR;
-            let later = later.filter(|version| major_upgrade::find_programs(installation, version * 10_000).is_some());
-            let later = later.collect::<Vec<u32>>();
-            let slots: Vec<WalSlot> = slots.into_iter().map(|slot| with_age(&wal_dir, slot)).collect();
-            let upgrade = installation.config().upgrade.clone().filter(|upgrade| upgrade.back_to.is_none());
-            let old_data = upgrade.and_then(|it| major_upgrade::find_old_data(&installation.data_dir(), &it.from_id));
-            (free_bytes(&wal_dir), installed, Some(later), slots, old_data)
+            read_disk(server.installation(), slots)
         });
         let faulty = timeout(DISK_TIMEOUT, self.server.setting_against_start());
         let of_indexes = async { self.collations.lock().await.check(self.server.installation(), databases).await };
@@ -174,13 +163,34 @@ impl ServerHealthReader {
             let file = setting.file.unwrap_or_else(|| self.server.installation().config_file().display().to_string());
             health.rejected_parameters.entry(setting.name.to_lowercase()).or_insert((value, file));
         }
-        (health.free_bytes, health.installed_version, health.later_versions, health.slots, health.old_data) =
-            match measured {
-                Ok(Ok(measured)) => measured,
-                Ok(Err(_)) | Err(_) => (None, None, None, unmeasured, None),
-            };
+        if let Ok(Ok(disk)) = measured {
+            let ServerHealth { free_bytes, installed_version, later_versions, slots, .. } = disk;
+            let ServerHealth { old_data, old_version, earlier_versions, .. } = disk;
+            health = ServerHealth { free_bytes, installed_version, later_versions, slots, ..health };
+            health = ServerHealth { old_data, old_version, earlier_versions, ..health };
+        }
         health.now_ms = SystemClock.now_ms();
         Ok(health)
+    }
+}
+
+/// The fields that need the disk, which may hang. Blocks.
+fn read_disk(installation: &Installation, slots: Vec<WalSlot>) -> ServerHealth {
+    let (wal_dir, major) = (installation.wal_dir(), version::of_data_dir(&installation.data_dir()));
+    let installed = Handle::current().block_on(installation.programs_version()).ok();
+    let present = major.map_or(0, |major| major / 10_000);
+    let is_installed = |version: &u32| major_upgrade::find_programs(installation, version * 10_000).is_some();
+    let upgrade = installation.config().upgrade.clone().filter(|upgrade| upgrade.back_to.is_none());
+    let old_data = upgrade.as_ref().and_then(|it| major_upgrade::find_old_data(&installation.data_dir(), &it.from_id));
+    ServerHealth {
+        free_bytes: free_bytes(&wal_dir),
+        installed_version: installed.filter(|installed| major == Some(version::major(*installed))),
+        later_versions: Some((present + 1..LATEST_MAJOR).filter(is_installed).collect()),
+        earlier_versions: upgrade.map(|upgrade| (1..upgrade.version).filter(is_installed).collect()),
+        slots: slots.into_iter().map(|slot| with_age(&wal_dir, slot)).collect(),
+        old_version: old_data.as_ref().and_then(|old| version::of_data_dir(Path::new(&old.path))).map(|it| it / 10_000),
+        old_data,
+        ..ServerHealth::default()
     }
 }
 

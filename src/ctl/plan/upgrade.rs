@@ -3,7 +3,9 @@
 use jiff::{Timestamp, Zoned};
 
 use crate::error::CtlError;
-use pgherd_answers::view::{Groups, Mode, ServerReports, bytes, members, span, stranded_upgrade, upgrade_record};
+use pgherd_answers::view::{
+    Groups, Mode, ServerReport, ServerReports, bytes, members, span, stranded_upgrade, upgrade_record,
+};
 use pgherd_cluster::sites::SiteRecord;
 use pgherd_cluster::upgrade::{UpgradeOrder, UpgradeOutcome, UpgradeRecord, UpgradeState};
 use pgherd_cluster::{ClusterView, Member, MemberName, MemberReport};
@@ -49,6 +51,11 @@ pub(crate) fn refusals(input: &UpgradeInput<'_>) -> Vec<UpgradeRefusal> {
         return vec![UpgradeRefusal { why: format!("the cluster has PostgreSQL {} already", present / 10_000), next }];
     }
     let mode = Mode::of(view.config_document());
+    // No other advice helps here, such as that to rehearse.
+    if mode.is_standby_cluster {
+        let next = "upgrade the cluster that it follows, and create this one again".to_owned();
+        return vec![UpgradeRefusal { why: "this is a standby cluster".to_owned(), next }];
+    }
     let mut found = Vec::new();
     let mut add = |why: String, next: String| found.push(UpgradeRefusal { why, next });
     if mode.is_paused {
@@ -60,10 +67,6 @@ pub(crate) fn refusals(input: &UpgradeInput<'_>) -> Vec<UpgradeRefusal> {
             format!("site {other} cannot follow an upgrade"),
             format!("{next}: pgherdctl leave {cluster} --site {other}"),
         );
-    }
-    if mode.is_standby_cluster {
-        let next = "upgrade the cluster that it follows, and create this one again".to_owned();
-        add("this is a standby cluster".to_owned(), next);
     }
     for name in order.keepers.iter().flatten().filter(|name| view.member(name).is_none() || view.has_lock(name)) {
         add(format!("{name} is no replica, so it cannot keep the old data"), format!("pgherdctl list {cluster}"));
@@ -260,13 +263,25 @@ pub(crate) fn way_back(
             format!("{cost} These subscriptions are stopped, because no publisher sends the lost rows again: {names}.")
         }
     };
-    Ok(WayBack { home: home.clone(), cost })
+    Ok(WayBack { home: home.clone(), cost: cost + &without_old_programs(reports, home).unwrap_or_default() })
+}
+
+/// A sentence about the members that cannot run the data of `home`, such as those that have joined since the upgrade.
+fn without_old_programs(reports: &ServerReports, home: &MemberName) -> Option<String> {
+    let version = reports.get(home)?.as_ref().ok()?.health.old_version?;
+    let lacks =
+        |report: &ServerReport| report.health.earlier_versions.as_ref().is_some_and(|it| !it.contains(&version));
+    let names = reports.iter().filter(|(_, report)| report.as_ref().is_ok_and(lacks)).map(|(name, _)| name.to_string());
+    let names = names.reduce(|all, name| format!("{all}, {name}"))?;
+    Some(format!(
+        " These members will not follow until PostgreSQL {version} is installed beside the programs that they use now: \
+         {names}."
+    ))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use pgherd_answers::view::ServerReport;
     use pgherd_api::server_health::ServerHealth;
     use pgherd_cluster::builder::ClusterBuilder;
     use pgherd_cluster::member::PGHERD_VERSION;
@@ -356,5 +371,19 @@ mod tests {
         let bad = reports(&|i| health(Some(1 << 20), if i == 0 { vec![18] } else { Vec::new() }));
         let text = why(&bad, Some(&done), 0).join("\n");
         assert!(text.contains("is not installed on") && text.contains("keeps its old data"), "{text}");
+    }
+
+    #[test]
+    fn members_without_the_old_programs_are_named_before_the_way_back() {
+        let member = |name: &str, old_version, earlier_versions| {
+            let health = ServerHealth { old_version, earlier_versions, ..ServerHealth::default() };
+            (MemberName::from(name), Ok(ServerReport { health, ahead_ms: (0, 0) }))
+        };
+        // The agent of `b` is an earlier one, which does not say what it finds.
+        let mut reports = ServerReports::from([member("a", Some(14), Some(vec![13, 14])), member("b", None, None)]);
+        assert_eq!(without_old_programs(&reports, &"a".into()), None);
+        reports.extend([member("c", None, Some(vec![13]))]);
+        let sentence = without_old_programs(&reports, &"a".into()).unwrap();
+        assert!(sentence.contains("PostgreSQL 14") && sentence.ends_with(": c."), "{sentence}");
     }
 }

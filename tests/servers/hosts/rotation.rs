@@ -18,6 +18,7 @@ use crate::support::network::address;
 use crate::support::prerequisites::postgres_version;
 use crate::support::processes::processes_of;
 use crate::support::writer::Writer;
+use crate::support::writer::clients::psql;
 
 /// The host that is lost with all its files.
 const STOLEN: usize = 2;
@@ -202,17 +203,20 @@ fn a_rotation_goes_on_after_the_death_of_agents() {
 }
 
 #[test]
-fn an_upgrade_is_not_taken_back_to_passwords_that_nobody_has() {
+fn the_way_back_from_an_upgrade_gets_the_present_passwords() {
     lab::run(|lab| {
         lab.postgres = postgres_version(14);
         lab.start(0, &["init", "demo", "--address", &address(0)]);
         lab.join(1, 0, &[]);
         lab.wait_healthy(0);
         lab.succeeds(0, &["upgrade", "demo", "--to", "15", "--without-rehearsal", "--confirm", "demo"]);
-        lab.succeeds(0, &["upgrade", "demo", "--back", "--dry-run"]);
+        let old_password = lab.password(0);
         lab.succeeds(0, &["rotate", "authority", "--yes"]);
-        let refused = lab.ctl(0, &["upgrade", "demo", "--back", "--confirm", "demo"]);
-        assert!(refused.status.code() == Some(1) && lab::text(&refused).contains("nothing was changed"), "{refused:?}");
+        lab.succeeds(0, &["upgrade", "demo", "--back", "--confirm", "demo"]);
+        let version =
+            |password: &str| lab::text(&psql(1, password).args(["-c", "SHOW server_version_num"]).output().unwrap());
+        assert!(version(&lab.password(0)).starts_with("14"), "{}", lab.logs());
+        assert_eq!(version(&old_password), "");
         lab.wait_healthy(0);
     });
 }

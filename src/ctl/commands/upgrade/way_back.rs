@@ -14,8 +14,6 @@ use pgherd_answers::view::{Mode, ServerReport, ServerReports, stranded_upgrade, 
 use pgherd_api::Client;
 use pgherd_api::server_health::ServerHealth;
 use pgherd_cluster::operations::order::Order;
-use pgherd_cluster::operations::running::{Run, RunResult};
-use pgherd_cluster::rotation::RotationOrder;
 use pgherd_cluster::upgrade::{UPGRADE, UpgradeOrder, UpgradeRecord};
 use pgherd_cluster::{ClusterView, FailoverKey, Member, MemberName, MemberReport, Version};
 use pgherd_operations::way_back::{SUBSCRIPTION_WORKERS, VersionReturn, WayBackPlan, WayBackPorts};
@@ -52,7 +50,6 @@ pub(super) async fn back(
                 Some(_) => way_out(cluster, view)?,
                 None => way_back(cluster, view, &upgrade, &old_data(context, session, view).await?, &context.ui.now())?,
             };
-            check_passwords(session, &upgrade).await?;
             session.message(&cost)?;
             if context.extended.dry_run {
                 session.result(&format!("Would let {home} lead with the data from before the upgrade"))?;
@@ -65,32 +62,6 @@ pub(super) async fn back(
     let is_ordered = ordered.is_some();
     carry_out(session, &WayBackPlan { cluster: cluster.to_owned(), before: view.clone(), upgrade, home, is_ordered })
         .await
-}
-
-/// The old data have the passwords from before the upgrade. Without those, the agents cannot log in, and none leads.
-async fn check_passwords(session: &ClusterSession<'_>, upgrade: &UpgradeRecord) -> Result<(), CtlError> {
-    let is_since = |at_ms: i64| upgrade.old_until_ms().is_some_and(|until_ms| at_ms > until_ms);
-    let replaces_all = |run: &&Run| {
-        let has_no_effect =
-            run.outcome.as_ref().is_some_and(|it| matches!(it.result, RunResult::Failed | RunResult::Cancelled));
-        run.command == Order::RotateAuthority(RotationOrder::default()).facts().command
-            && is_since(run.at_ms)
-            && !has_no_effect
-    };
-    if let Some(run) = session.runs().await?.iter().find(replaces_all) {
-        let why = format!("{} has replaced the passwords, so no agent could log in to the old data", run.title());
-        let next = format!("with backups: pgherdctl clone {} NEW --to-name before-upgrade-…", session.cluster);
-        return Err(CtlError::new("nothing was changed").because(why).next(next));
-    }
-    let operations = session.operations().await?;
-    let Some(rotation) = operations.iter().find(|it| it.command == "rotate" && is_since(it.at_ms)) else {
-        return Ok(());
-    };
-    session.warn(&format!(
-        "operation {} (rotate) may have changed the password of a database user since the upgrade. If so, the members \
-         need the old password in their files again, or none will lead or follow",
-        rotation.id
-    ))
 }
 
 async fn carry_out(session: &ClusterSession<'_>, plan: &WayBackPlan) -> Result<Exit, CtlError> {

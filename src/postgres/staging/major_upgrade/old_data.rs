@@ -40,10 +40,15 @@ pub(crate) fn keep(data_dir: &Path, limits: RetentionLimits) -> Result<(), PgErr
 /// The directory with data of this system. It is the data directory itself if that has not followed the upgrade, or a
 /// copy of replaced data if it could not follow with its own files. Data that `pg_upgrade` has linked have no control
 /// file.
-fn find(data_dir: &Path, id: &SystemId) -> Option<PathBuf> {
+pub(super) fn find(data_dir: &Path, id: &SystemId) -> Option<PathBuf> {
     let copies = data_dir_removal::failed_copies(data_dir).into_iter().rev();
     let mut all = [link_target(data_dir), directory(data_dir)].into_iter().chain(copies);
     all.find(|path| read_control_head(path).is_some_and(|head| head.system_id.as_ref() == Some(id)))
+}
+
+/// The error when [`find`] finds nothing.
+pub(super) fn missing() -> PgError {
+    PgError::Refused("the data from before the upgrade are not on this host any more".to_owned())
 }
 
 /// After a replica has copied the data of the other version, gives it its own files from the data that it had. Blocks.
@@ -78,7 +83,6 @@ fn checkpoint(control_file: &Path) -> Option<Lsn> {
 /// Puts the data of this system in the place of the stopped server's, which are kept beside them. They then count as
 /// restored ones. Can be repeated after an interruption.
 pub(crate) fn put_back(data_dir: &Path, id: &SystemId, limits: RetentionLimits) -> Result<(), PgError> {
-    let missing = || PgError::Refused("the data from before the upgrade are not on this host any more".to_owned());
     let (mut old, real) = (find(data_dir, id).ok_or_else(missing)?, link_target(data_dir));
     if old != real && !directory(data_dir).exists() {
         // The next copy of replaced data could displace this one.
