@@ -15,7 +15,7 @@ use pgherd_cluster::backup::{BackupKind, BackupState, BackupWork, RestorePhase};
 use pgherd_cluster::operations::order::{Order, OrderTerms};
 use pgherd_cluster::restore::RestorePoint;
 use pgherd_cluster::sites::SiteRecord;
-use pgherd_cluster::{CopyProgress, Timeline};
+use pgherd_cluster::{CopyProgress, SystemId, Timeline};
 use pgherd_config::BackupConfig;
 use pgherd_ha::backup::{BackupInput, BackupPlan, next_backup};
 use pgherd_io::clock::{Clock, SystemClock};
@@ -67,6 +67,8 @@ struct RepositoryState {
     /// When the repository was last read.
     read_at: Option<Instant>,
     checks: RepositoryChecks,
+    /// The last timeline that the other site wrote before this one, with the system identifier of those data.
+    foreign: Option<(SystemId, Timeline)>,
     /// The fingerprint of the repository, if that has had backups.
     known: Option<String>,
     /// A backup is due, because those made after the restored time do not belong to the new timeline.
@@ -102,15 +104,20 @@ impl RepositoryState {
     }
 
     /// A change of the writer aborts a backup, which says nothing about the next one. What the other site wrote stays
-    /// missing when that site is removed.
-    fn note_sites(&mut self, record: Option<&SiteRecord>) {
+    /// missing when that site is removed, but not from the data of an upgrade: their timelines begin with 1 again.
+    fn note_sites(&mut self, record: Option<&SiteRecord>, system_id: Option<SystemId>) {
         const ALL: Timeline = Timeline(u32::MAX);
         let before = self.published.last_foreign_timeline;
         let foreign = match record {
             Some(record) if record.writes() => record.agreed.last_foreign_timeline(),
             Some(_) => Some(ALL),
-            None => before.filter(|before| *before != ALL),
+            None => {
+                self.foreign.as_ref().filter(|(id, _)| system_id.as_ref().is_none_or(|own| own == id)).map(|it| it.1)
+            }
         };
+        if record.is_some() {
+            self.foreign = system_id.zip(foreign.filter(|foreign| *foreign != ALL));
+        }
         if foreign != before {
             (self.published.last_foreign_timeline, self.published.failed, self.read_at) = (foreign, None, None);
         }
@@ -199,8 +206,9 @@ impl Backups {
             }
             let is_idle = self.state.lock().published.running.is_none();
             if is_idle {
-                let settings = self.shared.read(|state| Arc::clone(&state.settings));
-                self.state.lock().note_sites(settings.sites.as_deref());
+                let (settings, system_id) =
+                    self.shared.read(|state| (Arc::clone(&state.settings), state.instance.system_id.clone()));
+                self.state.lock().note_sites(settings.sites.as_deref(), system_id);
             }
             if self.is_configured() && is_idle && self.refresh(stop).await {
                 self.order_due_work(queue).await;

@@ -148,3 +148,20 @@ async fn the_repository_is_prepared_again_after_a_restart_between_two_rounds() {
     lead(&backups, Some(true));
     assert!(!is_prepared_after_round().await);
 }
+
+#[test]
+fn the_timelines_of_a_removed_site_count_only_for_its_data() {
+    let [old, new] = ["7710267184385916675", "7710267184385916999"].map(SystemId::parse);
+    let mut record = SiteRecord { here: "east".to_owned(), ..SiteRecord::default() };
+    (record.agreed.writer, record.agreed.skipped) = ("east".to_owned(), Some(Timeline(306)));
+    let mut state = RepositoryState::default();
+    for (when, record, system_id, expected) in [
+        ("with two sites", Some(&record), &old, Some(306)),
+        ("after the removal", None, &old, Some(306)),
+        ("after an upgrade", None, &new, None),
+        ("after the way back", None, &old, Some(306)),
+    ] {
+        state.note_sites(record, system_id.clone());
+        assert_eq!(state.published.last_foreign_timeline, expected.map(Timeline), "{when}");
+    }
+}
