@@ -105,7 +105,8 @@ impl Condition {
                 let health = Health::of(&Facts::of(view, more.now));
                 let faults = health.faults().filter(|fault| is_awaited(fault.kind));
                 let problems = Vec::from_iter(faults.map(|fault| fault.text.as_str()));
-                Some(problems.join("; ")).filter(|problems| !problems.is_empty()).or_else(|| awaited_witnesses(view))
+                let problems = Some(problems.join("; ")).filter(|problems| !problems.is_empty());
+                problems.or_else(|| awaited_writer(view)).or_else(|| awaited_witnesses(view))
             }
             Self::Streaming | Self::Replayed(_) if replicas().next().is_none() => {
                 Some("there is no replica".to_owned())
@@ -164,6 +165,13 @@ fn is_awaited(kind: &Kind) -> bool {
     kind.impact == Impact::Outage || kind.holds_up.is_some() || matches!(kind.topic, "members" | "dcs")
 }
 
+/// Until the leader of a standby site streams, its members may have commits that a rewind is about to remove.
+fn awaited_writer(view: &MembersView) -> Option<String> {
+    let report = view.site_report().filter(|report| report.writer != report.here)?;
+    let leader = view.rows().find(|row| row.role.is_leader() && row.state != "streaming")?;
+    Some(format!("{} does not stream from site {}", leader.name, report.writer))
+}
+
 /// Why fast failover is off, if that ends by itself within seconds.
 fn awaited_witnesses(view: &MembersView) -> Option<String> {
     let becomes_synchronous = |row: &Row| {
@@ -190,6 +198,7 @@ mod tests {
     use super::*;
     use crate::view::{Groups, members};
     use pgherd_cluster::builder::ClusterBuilder;
+    use pgherd_cluster::{ConfigKey, Version};
 
     fn unmet(cluster: ClusterBuilder, condition: &str, member: Option<&str>) -> Option<String> {
         let view = members("demo", Groups::Plain, &cluster.build(), false);
@@ -250,6 +259,22 @@ mod tests {
             let etcd = Some(pgherd_cluster::fixtures::etcd_state(seats));
             let view = MembersView { etcd, ..members("demo", Groups::Plain, &cluster().build(), false) };
             assert_eq!(Condition::Healthy.unmet(&view, None, &MoreFacts::default()).is_none(), is_met, "{seats}");
+        }
+    }
+
+    #[test]
+    fn healthy_waits_until_a_standby_site_streams() {
+        for (writer, state, is_met) in
+            [("east", "streaming", true), ("east", "in archive recovery", false), ("west", "in archive recovery", true)]
+        {
+            let report = json!({"here": "west", "other": "east", "writer": writer, "has_primary": true});
+            let leader = [("sites", report), ("role", json!("standby_leader")), ("replication_state", json!(state))];
+            let site = leader.into_iter().fold(cluster(), |site, (name, value)| site.member_field("a", name, value));
+            let settings = json!({"standby_cluster": {"host": "east1"}}).as_object().cloned();
+            let site =
+                site.with(|view| view.config = Some(ConfigKey { version: Version::default(), document: settings }));
+            let view = members("demo", Groups::Plain, &site.build(), false);
+            assert_eq!(awaited_writer(&view).is_none(), is_met, "{writer} writes, and the leader is {state}");
         }
     }
 

@@ -166,7 +166,7 @@ pub(super) fn of_client_error(facts: &Facts<'_>, part: &Part, row: &Row, error: 
     } else if begins(&[WRONG_PASSWORD]) {
         let set =
             target.sql_on(leader, &["SET password_encryption = $$scram-sha-256$$", &format!(r"\password {object}")]);
-        set.lead("if the application has the right password, give it to the role")
+        set.lead("if the application has the right password, give it to the role, or to its file if it is declared")
     } else if role.is_some() {
         return Vec::new();
     } else if begins(&["database \""]) {

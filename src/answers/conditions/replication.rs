@@ -75,10 +75,12 @@ fn stream(facts: &Facts<'_>, part: &Part, row: &Row, found: &mut Found) {
     let is_idle = row.state == "running" && !row.serves();
     let leader = part.rows.iter().find(|it| Some(&it.name) == part.leader.as_ref());
     // A standby that cannot connect may still replay WAL from the archive.
-    if row.report.connecting_since.is_some() && matches!(row.state.as_str(), "running" | "in archive recovery") {
-        raise(REPLICA_NOT_STREAMING, format!("{name} cannot connect to its upstream"), failure);
-    } else if is_idle && row.role.is_leader() {
+    let is_cut_off =
+        row.report.connecting_since.is_some() && matches!(row.state.as_str(), "running" | "in archive recovery");
+    if (is_idle || is_cut_off) && row.role.is_leader() {
         raise(UPSTREAM_LOST, format!("{name} receives nothing from the cluster that it follows"), failure);
+    } else if is_cut_off {
+        raise(REPLICA_NOT_STREAMING, format!("{name} cannot connect to its upstream"), failure);
     } else if is_idle {
         raise(REPLICA_NOT_STREAMING, format!("{name} is running, but not replicating from anywhere"), failure);
     } else if let Some((own, theirs)) = row.timeline.as_ref().zip(leader.and_then(|it| it.timeline.as_ref()))

@@ -311,7 +311,8 @@ fn row(member: &Member, cluster: &ClusterView, mode: Mode) -> Row {
     let state =
         if role == ShownRole::Leader { server_state } else { member.replication_state().unwrap_or(server_state) };
     let mut report = MemberReport::of(&member.data);
-    report.connecting_since.take_if(|_| role.is_leader());
+    // The state of a standby leader that replays an archive does not show that it cannot reach its primary.
+    report.connecting_since.take_if(|_| role.is_leader() && state != "in archive recovery");
     report.fast_failover = MemberReport::witnesses_of_leader(cluster).filter(|_| role.is_leader());
     Row {
         report,
