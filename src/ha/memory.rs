@@ -29,6 +29,9 @@ pub struct Memory {
     pub role: Option<Role>,
     /// The last cycle was in maintenance mode.
     pub was_paused: bool,
+    /// The last cycle was in a standby cluster.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub was_standby_cluster: bool,
     /// The cluster as it was last seen.
     pub cluster: KnownCluster,
     /// Whether the local data are the present ones.

@@ -20,6 +20,7 @@ pub(super) fn update_memory(cx: &mut Context<'_>) {
     attach(cx);
     cluster(cx);
     pause(cx);
+    standby_cluster(cx);
     if let Some(ended) = cx.seen.ended.clone() {
         task_ended(cx, &ended);
     }
@@ -122,6 +123,17 @@ fn pause(cx: &mut Context<'_>) {
             cx.require_divergence_check();
         }
         cx.memory.start.hold_until_ms = None;
+    }
+}
+
+/// A rewind that has failed against the remote primary says nothing about the data once the cluster follows no other.
+/// So the removal of `standby_cluster` takes back a demotion that named the wrong host.
+fn standby_cluster(cx: &mut Context<'_>) {
+    let is_standby_cluster = cx.in_standby_cluster();
+    let has_ended = std::mem::replace(&mut cx.memory.was_standby_cluster, is_standby_cluster) && !is_standby_cluster;
+    if has_ended && cx.memory.rewind == RewindState::Failed {
+        cx.memory.rewind = RewindState::Initial;
+        cx.require_divergence_check();
     }
 }
 

@@ -12,7 +12,7 @@ use crate::change::waiter::Look;
 use crate::plan::Refusal;
 use crate::plan::commits::Intent;
 use crate::{Context, CtlError, Exit};
-use pgherd_answers::view::{ClusterTiming, Demand};
+use pgherd_answers::view::{ClusterTiming, Demand, Mode};
 use pgherd_cluster::sites::SiteRecord;
 use pgherd_cluster::{ClusterView, MemberName, Role};
 
@@ -137,7 +137,11 @@ pub(crate) fn find_leader(view: &ClusterView, direction: &Direction) -> Result<M
     }
     let Some(leader) = view.leader_name() else {
         let refusal = Refusal::new(format!("Cluster has no leader, {} is not possible", direction.noun));
-        return Err(refusal.advise("look at `list`, and at the logs of its members"));
+        let is_stuck = direction.role == Role::Primary && Mode::of(view.config_document()).is_standby_cluster;
+        return Err(refusal.advise(match is_stuck {
+            true => "to let the members elect a primary: pgherdctl edit-config -s standby_cluster=",
+            false => "look at `list`, and at the logs of its members",
+        }));
     };
     let role = view.leader_member().and_then(|member| member.role());
     if role == Some(direction.role) {
@@ -171,6 +175,10 @@ async fn change(
     let session = ClusterSession::new(context, cluster, context.default_group())?;
     let view = session.load_known().await?;
     let leader = find_leader(&view, direction)?;
+    if Mode::of(view.config_document()).is_paused && !is_forced {
+        let error = CtlError::new(format!("in maintenance mode, no agent carries out a {}", direction.noun));
+        return Err(error.next(format!("pgherdctl resume {cluster}")));
+    }
     if section.is_null() {
         let mut document = view.config_document().cloned().unwrap_or_default();
         document.shift_remove("standby_cluster");

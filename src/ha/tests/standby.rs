@@ -315,3 +315,17 @@ fn a_member_that_follows_the_remote_primary_is_reinitialized_from_it() {
         assert_eq!(decision.steps.iter().any(is_refusal), expected.is_none(), "{case}");
     }
 }
+
+#[test]
+fn a_failed_rewind_from_the_remote_primary_ends_with_the_standby_cluster() {
+    let failed = |was_standby_cluster| {
+        let scenario = scenario("a", ClusterBuilder::new(&["a"]).unlocked().build()).stopped("shut down");
+        scenario.remembering(|memory| {
+            (memory.rewind, memory.was_standby_cluster) = (RewindState::Failed, was_standby_cluster)
+        })
+    };
+    assert_eq!(task_of(&failed(true).with(standby_of(remote())).play(&[])), None);
+    assert_eq!(task_of(&failed(false).play(&[])), None);
+    let decision = failed(true).play(&[]);
+    assert!(matches!(task_of(&decision), Some(Task::Start { .. })), "{}", decision.reason);
+}
