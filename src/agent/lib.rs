@@ -30,4 +30,6 @@ pub use fencing::promise::LastLeader;
 pub use fencing::witnesses::{WitnessHost, Witnesses};
 pub use ports::{ConfigSource, EffectiveConfig, Peers, Ports, ReloadScope};
 pub use shared_state::SharedState;
-pub use sites::SiteLink;
+pub use sites::SiteExchange;
+#[doc(hidden)]
+pub use sites::SiteExchange as SiteLink;

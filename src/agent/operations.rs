@@ -30,7 +30,7 @@ use pgherd_operations::citus::ShardHost;
 use pgherd_operations::citus::restore::GroupsHost;
 use pgherd_operations::host::{BackupHost, OperationHost, OwnMember, UpgradeHost};
 use pgherd_operations::queue::OperationQueue;
-use pgherd_operations::record::RecordStore;
+use pgherd_operations::record::RunStore;
 use pgherd_operations::rotate::RotationHost;
 use pgherd_operations::sites::{self, NO_SITES, SiteHost};
 use pgherd_postgres::Server;
@@ -76,7 +76,7 @@ impl AgentOperations {
             citus,
             last_upgrade: Mutex::default(),
         });
-        let store = RecordStore { dcs: dcs(), clock: Arc::clone(&ports.clock), stop: stop.clone() };
+        let store = RunStore { dcs: dcs(), clock: Arc::clone(&ports.clock), stop: stop.clone() };
         let (queue, work) = OperationQueue::new(Arc::clone(&host) as _, store);
         let operations = Arc::new(Self { queue, host });
         let own = Arc::clone(&operations);
@@ -322,6 +322,10 @@ impl OperationHost for AgentHost {
         }
         if let Order::RotateAuthority(order) = order {
             self.rotation.check_reach()?;
+            // The new authority would cut the members off from the primary, and no password could be set.
+            if self.shared.read(|state| state.settings.is_standby_cluster() && state.settings.sites.is_none()) {
+                return Err("a standby cluster gets its passwords from the cluster that it follows".to_owned());
+            }
             if order.hosts.is_empty() {
                 order.hosts = self.rotation.look().await?.into_iter().map(|host| host.name).collect();
             }

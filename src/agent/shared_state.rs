@@ -29,7 +29,7 @@ use super::fencing::promise::LastLeader;
 use super::logs::event_log::EventLog;
 use super::logs::journal::Journal;
 use super::ports::ReloadScope;
-use super::sites::SiteLink;
+use super::sites::SiteExchange;
 use crate::dcs_refusal::DcsRefusal;
 
 /// Minimum time between two log lines about refused failsafe requests. Anyone who reaches the REST API can send them.
@@ -53,7 +53,7 @@ pub struct SharedState {
     pub(super) events: Arc<EventLog>,
     role: watch::Sender<RoleState>,
     /// What is known of the other site.
-    pub sites: Arc<SiteLink>,
+    pub sites: Arc<SiteExchange>,
 }
 
 /// The agent's state after its last cycle.
@@ -225,7 +225,7 @@ impl SharedState {
         };
         let wake = Arc::new(Notify::new());
         let shared = Self {
-            sites: Arc::new(SiteLink::new(Arc::clone(&lease), Arc::clone(&wake))),
+            sites: Arc::new(SiteExchange::new(Arc::clone(&lease), Arc::clone(&wake))),
             state: Mutex::new(state),
             lease,
             wake,

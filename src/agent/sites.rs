@@ -37,8 +37,8 @@ fn disowned() -> RequestRefusal {
     RefusalCode::UnknownSite.saying("its cluster has no such second site")
 }
 
-/// The knowledge of one agent.
-pub struct SiteLink {
+/// What one agent knows from its exchange with the other site.
+pub struct SiteExchange {
     /// `None`: the cluster is not one of two sites.
     known: Mutex<Option<Box<Known>>>,
     /// A cycle has read the dynamic configuration.
@@ -100,7 +100,7 @@ fn gist(message: &SiteMessage) -> (MemberName, SiteTerm, Vec<SiteMember>, [bool;
     (message.member.clone(), message.agreed.clone(), message.members.clone(), roles)
 }
 
-impl SiteLink {
+impl SiteExchange {
     pub(super) fn new(lease: Arc<LeaderLease>, wake_loop: Arc<Notify>) -> Self {
         Self {
             known: Mutex::default(),
@@ -256,7 +256,7 @@ impl SiteLink {
     }
 }
 
-impl SiteHost for SiteLink {
+impl SiteHost for SiteExchange {
     fn state(&self) -> Option<SiteState> {
         self.with(|known| SiteState {
             record: known.record.clone(),

@@ -41,7 +41,7 @@ mod tables;
 
 use database::{DatabaseAddress, LinkDatabase, described, json_literal};
 use ends::{ClusterEnd, SourceArgs};
-use record::{DatabasePair, FORCED_TURN, LinkSecrets, LinkSettings, SideRecord};
+use record::{DatabasePair, FORCED_TURN, LinkSecrets, LinkSettings, LinkSideRow};
 
 /// How long a server may take to notice that the last command has ended.
 const LOCK_LIMIT: std::time::Duration = std::time::Duration::from_secs(3);
@@ -80,7 +80,7 @@ impl<'a> TargetCluster<'a> {
     /// Reads a link from the target. `given`: another address of its source.
     async fn find(&'a self, dbname: &str, given: &SourceArgs) -> Result<Option<Link<'a>>, CtlError> {
         let target = self.server.beside(dbname);
-        let side = if self.has_database(dbname).await? { SideRecord::read(&target).await? } else { None };
+        let side = if self.has_database(dbname).await? { LinkSideRow::read(&target).await? } else { None };
         let Some(side) = side else { return Ok(None) };
         if !side.is_target {
             let error = CtlError::new(format!("database {dbname} is the source of a link to {}", side.cluster));
@@ -212,11 +212,11 @@ impl<'a> Link<'a> {
     }
 
     /// The source's record, of whichever link.
-    async fn source_record(&self) -> Result<Option<SideRecord>, CtlError> {
+    async fn source_record(&self) -> Result<Option<LinkSideRow>, CtlError> {
         let Some(why) = &self.unusable else {
             let next = "if its address or password has changed, add --from and --password-file to `link refresh`";
             let is_old = self.source.is_none() && !self.settings.borrow().servers[LinkSide::Source].is_empty();
-            return SideRecord::read(self.on(LinkSide::Source))
+            return LinkSideRow::read(self.on(LinkSide::Source))
                 .await
                 .map_err(|error| if is_old { error.next(next) } else { error });
         };
@@ -225,7 +225,7 @@ impl<'a> Link<'a> {
     }
 
     /// Fails unless the source answers, and belongs to this link.
-    async fn check_source(&self) -> Result<SideRecord, CtlError> {
+    async fn check_source(&self) -> Result<LinkSideRow, CtlError> {
         let (why, first) = match self.source_record().await?.filter(|side| side.id == self.pair.id && !side.is_target) {
             Some(side) if side.turn != FORCED_TURN => return Ok(side),
             Some(_) => (

@@ -54,9 +54,12 @@ struct Mark {
     earlier_key: Option<String>,
 }
 
+#[doc(hidden)]
+pub use self::FleetStore as RecordStore;
+
 /// The record in its repository. Errors are sentences that name the place and the next step.
 #[derive(Clone)]
-pub struct RecordStore {
+pub struct FleetStore {
     /// The place of the record. It differs from `backups` once [`Self::id`] has found the record at `escaped`.
     files: RepositoryFiles,
     /// The place of pgBackRest's files.
@@ -72,7 +75,7 @@ pub struct RecordStore {
     stanza: String,
 }
 
-impl RecordStore {
+impl FleetStore {
     /// Sends no request yet.
     pub fn open(config: &FleetConfig, key: FleetKey) -> Result<Self, String> {
         let backups = RepositoryFiles::open(&config.repository)?;
@@ -361,11 +364,11 @@ mod tests {
     use super::*;
     use pgherd_cluster::fleet::DataOrigin;
 
-    fn store(directory: &Path, digit: &str) -> RecordStore {
+    fn store(directory: &Path, digit: &str) -> FleetStore {
         let text =
             format!("scope: demo\nfleet: {{size: 3}}\nbackup: {{engine: pgbackrest, repository: {directory:?}}}");
         let config = FleetConfig::build("/fleet.yml", &text, &mut |_| Ok(None)).unwrap();
-        RecordStore::open(&config, FleetKey::parse(&digit.repeat(64)).unwrap()).unwrap()
+        FleetStore::open(&config, FleetKey::parse(&digit.repeat(64)).unwrap()).unwrap()
     }
 
     #[tokio::test]

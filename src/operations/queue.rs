@@ -13,7 +13,7 @@ use tokio::sync::{OwnedMutexGuard, watch};
 use tracing::{info, warn};
 
 use super::host::OperationHost;
-use super::record::{OpenError, RecordStore, RunOrigin, RunRecord, is_denial};
+use super::record::{OpenError, RunOrigin, RunRecord, RunStore, is_denial};
 use super::{carry_out, claims};
 use pgherd_cluster::operations::order::{Claim, Order, OrderTerms, Precedence};
 use pgherd_cluster::operations::running::{CANCELLED, RENEWAL, Run, RunOutcome, RunResult, RunState, Runs};
@@ -32,7 +32,7 @@ const TURN_LIMIT: Duration = Duration::from_secs(3);
 /// The runs of an agent.
 pub struct OperationQueue {
     host: Arc<dyn OperationHost>,
-    store: RecordStore,
+    store: RunStore,
     /// In the order of their turns.
     entries: Mutex<Vec<QueueEntry>>,
     /// Held from the check of an order's claims until it has its entry.
@@ -59,7 +59,7 @@ impl QueueEntry {
 
 impl OperationQueue {
     /// Returns the queue, and the future in which all its work is done.
-    pub fn new(host: Arc<dyn OperationHost>, store: RecordStore) -> (Arc<Self>, impl Future<Output = ()> + Send) {
+    pub fn new(host: Arc<dyn OperationHost>, store: RunStore) -> (Arc<Self>, impl Future<Output = ()> + Send) {
         let (tasks, work) = mpsc::unbounded();
         let queue = Self {
             host,

@@ -22,9 +22,12 @@ use pgherd_io::clock::Clock;
 /// How long a write may take.
 const WRITE_LIMIT: Duration = Duration::from_secs(4);
 
-/// Where records are kept.
+#[doc(hidden)]
+pub use self::RunStore as RecordStore;
+
+/// Where the records of runs are kept.
 #[derive(Clone)]
-pub struct RecordStore {
+pub struct RunStore {
     /// That of the cluster.
     pub dcs: Arc<dyn Dcs>,
     /// For the times in the records.
@@ -58,7 +61,7 @@ pub enum OpenError {
 /// A run of this process.
 pub struct RunRecord {
     pub(super) origin: RunOrigin,
-    store: RecordStore,
+    store: RunStore,
     state: Mutex<RunState>,
     cancellation: CancellationToken,
     /// Why `cancellation` is cancelled.
@@ -77,7 +80,7 @@ pub struct RunRecord {
 
 impl RunRecord {
     /// Writes nothing yet. `hold`: see [`OrderTerms::hold`](pgherd_cluster::operations::order::OrderTerms::hold).
-    pub fn new(store: RecordStore, run: Run, origin: RunOrigin, hold: bool) -> Self {
+    pub fn new(store: RunStore, run: Run, origin: RunOrigin, hold: bool) -> Self {
         let go = CancellationToken::new();
         if !hold {
             go.cancel();

@@ -20,7 +20,7 @@ use pgherd::config::{Dynamic, LocalConfig, OperatorConfig, ignored, overlay, yam
 use pgherd::dcs::layout::{read, write};
 use pgherd::etcd::settings::EtcdSettings;
 use pgherd::ha::{replay, witness};
-use pgherd::io::record::{self, FleetKey, RecordStore};
+use pgherd::io::record::{self, FleetKey, FleetStore};
 use pgherd::store::access::StoreAccess;
 use pgherd_testing::released::{self, assert_opens_as, assert_whole, documents, texts};
 use serde_json::{Value, json};
@@ -135,7 +135,7 @@ async fn the_record_of_a_fleet_opens_whole() {
         let file = dir.path().join("fleet.yml");
         fs::write(&file, settings.replace("/srv/fleet", dir.path().to_str().unwrap())).unwrap();
         let key = FleetKey::parse(stored["key"].as_str().unwrap()).unwrap();
-        let mut store = RecordStore::open(&record::read_config(&file).unwrap(), key.clone()).unwrap();
+        let mut store = FleetStore::open(&record::read_config(&file).unwrap(), key.clone()).unwrap();
         let (id, read) = (store.id().await.unwrap(), store.read().await.unwrap());
         let opened = json!({"id": id, "generation": read.generation, "state": read.state, "hosts": read.hosts});
         assert_whole("fleet", &stored["record"], &opened);

@@ -16,7 +16,7 @@ use pgherd::cluster::ClusterView;
 use pgherd::cluster::operations::order::{Order, OrderTerms};
 use pgherd::cluster::operations::running::{Run, RunOutcome};
 use pgherd::cluster::sites::{OtherSite, SiteAddresses, SiteRecord};
-use pgherd::operations::record::{RecordStore, RunOrigin, RunRecord};
+use pgherd::operations::record::{RunOrigin, RunRecord, RunStore};
 use pgherd::operations::runner;
 use pgherd::operations::sites::WriterChange;
 use serde_json::{Map, Value, json};
@@ -210,7 +210,7 @@ impl Pair {
         };
         self.orders += 1;
         let clock = Arc::new(SimClock { began: sim.servers.began, off_by_ms: Arc::default() });
-        let store = RecordStore { dcs: sim.store.handle("sim", None), clock, stop: CancellationToken::new() };
+        let store = RunStore { dcs: sim.store.handle("sim", None), clock, stop: CancellationToken::new() };
         let run = Run::new(self.orders.to_string(), &order, &OrderTerms::default(), 0);
         let record = Arc::new(RunRecord::new(store, run, RunOrigin::Local, false));
         self.last_run = Some(Arc::clone(&record));

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Known, SiteLink};
+use super::{Known, SiteExchange};
 use crate::ports::Ports;
 use pgherd_cluster::member::parse_conn_url;
 use pgherd_cluster::sites::SiteAddresses;
@@ -27,7 +27,7 @@ const HURRIED_PERIOD: Duration = Duration::from_millis(40);
 const PROBE: Probe = Probe { slots: false, senders: false, standby_timeline: true, budget: PERIOD };
 
 /// Runs until the task is dropped. A member that does not answer delays no other message.
-pub(crate) async fn run(link: Arc<SiteLink>, ports: Ports) {
+pub(crate) async fn run(link: Arc<SiteExchange>, ports: Ports) {
     let mut questions = Vec::new();
     loop {
         next_round(&link, &ports).await;
@@ -52,7 +52,7 @@ pub(crate) async fn run(link: Arc<SiteLink>, ports: Ports) {
     }
 }
 
-async fn next_round(link: &SiteLink, ports: &Ports) {
+async fn next_round(link: &SiteExchange, ports: &Ports) {
     let look = async {
         match link.with(|known| known.is_hurried()) {
             Some(is_hurried) => sleep(if is_hurried { HURRIED_PERIOD } else { PERIOD }).await,

@@ -14,7 +14,7 @@ use pgherd_cluster::operations::running::{Run, RunResult};
 use pgherd_dcs::DcsError;
 use pgherd_io::clock::{Clock as _, SystemClock};
 use pgherd_operations::procedure::Procedure;
-use pgherd_operations::record::{OpenError, RecordStore, RunOrigin, RunRecord};
+use pgherd_operations::record::{OpenError, RunOrigin, RunRecord, RunStore};
 use pgherd_operations::runner::{self, RunEnd};
 
 /// Why a phase has failed.
@@ -63,7 +63,7 @@ impl<'a> OwnRun<'a> {
     ) -> Result<Self, CtlError> {
         let run = Run::new(terms.id.clone().unwrap_or_default(), order, terms, SystemClock.now_ms());
         let dcs = Arc::clone(session.dcs());
-        let store = RecordStore { dcs, clock: Arc::new(SystemClock), stop: CancellationToken::new() };
+        let store = RunStore { dcs, clock: Arc::new(SystemClock), stop: CancellationToken::new() };
         let record = Arc::new(RunRecord::new(store, run, RunOrigin::Ordered, false));
         match record.open(|_| !terms.force).await {
             Ok(()) => {}

@@ -14,7 +14,7 @@ use pgherd_cluster::fleet::{FleetRecord, HostPhase, HostReport, MISSED_BEATS};
 use pgherd_config::backup::shell_quote;
 use pgherd_config::fleet::{FLEET_FILE, FleetConfig};
 use pgherd_io::failure::chain;
-use pgherd_io::record::{self, RecordStore};
+use pgherd_io::record::{self, FleetStore};
 
 mod create;
 mod recover;
@@ -91,7 +91,7 @@ fn unreadable(why: String) -> CtlError {
 
 /// Refuses a record that has lost its ID, and names the way out. The rest may lack the latest generation, too, so only
 /// a new record is safe. `fleet create` begins no empty cluster on a member, or beside backups.
-async fn check_id(config: &FleetConfig, store: &RecordStore, file: &Path) -> Result<(), CtlError> {
+async fn check_id(config: &FleetConfig, store: &FleetStore, file: &Path) -> Result<(), CtlError> {
     if !store.lacks_id().await.map_err(unreadable)? {
         return Ok(());
     }
@@ -108,8 +108,8 @@ async fn check_id(config: &FleetConfig, store: &RecordStore, file: &Path) -> Res
 }
 
 /// Opens a record that exists.
-async fn open(config: &FleetConfig, file: &Path) -> Result<RecordStore, CtlError> {
-    let mut store = RecordStore::of(config).map_err(|why| unreadable(why).with_exit(Exit::Usage))?;
+async fn open(config: &FleetConfig, file: &Path) -> Result<FleetStore, CtlError> {
+    let mut store = FleetStore::of(config).map_err(|why| unreadable(why).with_exit(Exit::Usage))?;
     check_id(config, &store, file).await.map_err(|error| error.with_exit(Exit::Unreachable))?;
     store.id().await.map(|_| store).map_err(unreadable)
 }

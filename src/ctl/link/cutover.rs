@@ -9,7 +9,7 @@ use tokio::time::timeout;
 use super::database::{LinkDatabase, described};
 use super::ends::{self, SourceArgs};
 use super::obstacles::LinkObstacle;
-use super::record::{self, FORCED_TURN, Reopening, Risk, SideRecord};
+use super::record::{self, FORCED_TURN, LinkSideRow, Reopening, Risk};
 use super::{Link, cancellable};
 use crate::change::claims;
 use crate::change::cluster_session::ClusterSession;
@@ -224,7 +224,8 @@ impl<'a> Switching<'a> {
 
     /// By side; `None`: it does not answer.
     async fn open_sides(&self) -> [Option<bool>; 2] {
-        let is_open = async |side| SideRecord::read(self.link.on(side)).await.ok().flatten().map(|found| found.is_open);
+        let is_open =
+            async |side| LinkSideRow::read(self.link.on(side)).await.ok().flatten().map(|found| found.is_open);
         tokio::join!(is_open(Source), is_open(Target)).into()
     }
 
@@ -380,7 +381,7 @@ pub(crate) async fn force_back(
     let named = (options.source.from_context.as_deref(), &options.source.keywords(context, dbname).await?);
     let source = LinkDatabase::new(ends::source(context, named, cluster, dbname).await?.0);
     let label = source.label();
-    let side = SideRecord::read(&source).await?.filter(|side| side.cluster == cluster && !side.is_target);
+    let side = LinkSideRow::read(&source).await?.filter(|side| side.cluster == cluster && !side.is_target);
     let side =
         side.ok_or_else(|| CtlError::new(format!("{label} has no link to {cluster}")).with_exit(Exit::NotFound))?;
     if side.is_open {

@@ -91,7 +91,7 @@ pub(super) struct LinkSecrets {
 
 /// The table `side` of either database.
 #[derive(Clone, Debug, Deserialize)]
-pub(super) struct SideRecord {
+pub(super) struct LinkSideRow {
     pub(super) id: String,
     /// The name of the target.
     pub(super) cluster: String,
@@ -104,7 +104,7 @@ pub(super) struct SideRecord {
 /// The connection limit of the database.
 pub(super) const LIMIT: &str = "(SELECT datconnlimit FROM pg_database WHERE datname = current_database())";
 
-impl SideRecord {
+impl LinkSideRow {
     /// `None`: the database has no link. Any user could have made a schema of that name, with views that run code. So
     /// it counts only if its owner may read all data anyway.
     pub(super) async fn read(database: &LinkDatabase) -> Result<Option<Self>, CtlError> {

@@ -4,7 +4,7 @@ use postgres_protocol::escape::escape_identifier;
 
 use super::Link;
 use super::database::described;
-use super::record::{FORCED_TURN, SideRecord};
+use super::record::{FORCED_TURN, LinkSideRow};
 use crate::{CtlError, Exit};
 use pgherd_cluster::link::LinkSide::{self, Source, Target};
 use pgherd_cluster::link::{LinkPhase, LinkTurn};
@@ -43,7 +43,7 @@ impl Link<'_> {
     /// Drops the schema of a side. Returns how to open it, if it is closed.
     async fn remove_side(&self, side: LinkSide) -> Result<Option<String>, CtlError> {
         let (database, name) = (self.on(side), &self.object);
-        let closed = SideRecord::read(database).await?.filter(|found| !found.is_open);
+        let closed = LinkSideRow::read(database).await?.filter(|found| !found.is_open);
         if database.facts().await?.is_superuser {
             let origin =
                 format!("SELECT pg_replication_origin_drop(roname) FROM pg_replication_origin WHERE roname = '{name}'");

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::database::described;
 use super::ends::SourceArgs;
-use super::record::SideRecord;
+use super::record::LinkSideRow;
 use super::tables::{LinkTables, relations, shown_name, uncarried};
 use super::{Link, TargetCluster};
 use crate::{CtlError, Exit};
@@ -154,7 +154,7 @@ impl Link<'_> {
     pub(super) async fn check_limits(&self, turn: &LinkTurn) -> Result<(), CtlError> {
         for side in LinkSide::BOTH {
             let writes = side == turn.writer || self.settings().is_both_ways;
-            if let Some(found) = SideRecord::read(self.on(side)).await?.filter(|it| it.is_open != writes) {
+            if let Some(found) = LinkSideRow::read(self.on(side)).await?.filter(|it| it.is_open != writes) {
                 let (why, limit) = match writes {
                     true => ("is closed, although it is to accept writes", found.open_limit),
                     false => ("is open, although the link does not carry its writes", 0),
@@ -283,7 +283,7 @@ pub(crate) async fn list<'a>(target: &'a TargetCluster<'a>) -> Result<(LinkList,
     let databases =
         "SELECT datname::text FROM pg_database WHERE datallowconn AND NOT datistemplate AND datconnlimit <> -2";
     for name in target.server.texts(&format!("{databases} ORDER BY 1")).await? {
-        let found = SideRecord::read(&target.server.beside(&name)).await;
+        let found = LinkSideRow::read(&target.server.beside(&name)).await;
         unread.extend(found.as_ref().err().map(|error| format!("A link may be missing here: {}", described(error))));
         match found.unwrap_or_default() {
             Some(side) if side.is_target => {

@@ -5,7 +5,7 @@ use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use super::*;
-use crate::record::{RecordStore, RunOrigin};
+use crate::record::{RunOrigin, RunStore};
 use crate::runner;
 use pgherd_cluster::citus::shards::GroupShards;
 use pgherd_cluster::citus::{RELEASED, REMOVED};
@@ -155,7 +155,7 @@ impl ShardHost for FakeCoordinator {
 async fn carry_out(drain: Option<u32>, world: World, cancel_after: Option<Duration>) -> (RunOutcome, World) {
     let (host, order) = (FakeCoordinator(Mutex::new(world)), MoveOrder { drain, block_writes: false });
     let dcs = MemoryStore::new().handle("demo", None);
-    let store = RecordStore { dcs, clock: Arc::new(SystemClock), stop: CancellationToken::new() };
+    let store = RunStore { dcs, clock: Arc::new(SystemClock), stop: CancellationToken::new() };
     let run = Run::new("1".into(), &Order::MoveShards(order.clone()), &OrderTerms::default(), 0);
     let record = RunRecord::new(store, run, RunOrigin::Ordered, false);
     let mut procedure = ShardMove { host: &host, order: &order, cluster: "demo".into() };

@@ -24,7 +24,7 @@ use pgherd_etcd::OwnEtcd;
 use pgherd_io::clock::{Clock as _, SystemClock};
 use pgherd_io::failure::{Failure, chain};
 use pgherd_operations::generation::{FleetRecovery, FounderPorts, FounderState, GenerationPhase, GenerationPlan};
-use pgherd_operations::record::{RecordStore, RunOrigin, RunRecord};
+use pgherd_operations::record::{RunOrigin, RunRecord, RunStore};
 use pgherd_operations::runner;
 use pgherd_postgres::create::last_commit;
 use pgherd_postgres::version;
@@ -78,7 +78,7 @@ impl Machine<'_> {
             },
         };
         let dcs = external_dcs::open(&self.places.member(scope), scope)?;
-        let store = RecordStore { dcs, clock: Arc::new(SystemClock), stop: CancellationToken::new() };
+        let store = RunStore { dcs, clock: Arc::new(SystemClock), stop: CancellationToken::new() };
         let run = RunRecord::new(store, run, RunOrigin::Local, false);
         let end = self.unless_interrupted(Box::pin(runner::run(&mut procedure, &run, || true))).await;
         let outcome = end.ok_or_else(|| Failure::new("interrupted"))?.outcome;

@@ -17,7 +17,7 @@ use pgherd_config::fleet::FleetConfig;
 use pgherd_ha::fleet::Silences;
 use pgherd_io::clock::{Clock as _, SystemClock};
 use pgherd_io::failure::Failure;
-use pgherd_io::record::{FleetKey, RecordStore};
+use pgherd_io::record::{FleetKey, FleetStore};
 use pgherd_io::spawn;
 
 /// How long a host whose counter stands still may take to answer, unless the beat is shorter.
@@ -48,7 +48,7 @@ pub(super) struct Reading {
 /// A record that was read, and the way to write to it.
 #[derive(Clone)]
 pub(super) struct OpenRecord {
-    pub(super) store: RecordStore,
+    pub(super) store: FleetStore,
     pub(super) id: String,
     pub(super) content: FleetRecord,
     /// Why this host's file does not have the key.
@@ -116,7 +116,7 @@ struct Rounds {
     name: String,
     client: Client,
     /// An error drops it, so that the next round reads the key again.
-    store: Option<RecordStore>,
+    store: Option<FleetStore>,
     counter: u64,
     silences: Silences,
     /// When the last round has succeeded, or since when all have failed.
@@ -145,8 +145,8 @@ impl Rounds {
     }
 
     /// Returns the record and its ID, with the key in use or else with the next one.
-    async fn open(&mut self, next_key: Option<&FleetKey>) -> Result<(RecordStore, String), String> {
-        let mut store = self.store.clone().map_or_else(|| RecordStore::of(&self.config), Ok)?;
+    async fn open(&mut self, next_key: Option<&FleetKey>) -> Result<(FleetStore, String), String> {
+        let mut store = self.store.clone().map_or_else(|| FleetStore::of(&self.config), Ok)?;
         let mut id = store.id().await;
         if id.is_err() && store.has_other_key().await {
             if let Some(key) = next_key {

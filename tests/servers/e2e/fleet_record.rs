@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use pgherd::cluster::fleet::{DataOrigin, Generation, HostReport};
-use pgherd::io::record::{RecordStore, read_config};
+use pgherd::io::record::{FleetStore, read_config};
 use serde_json::json;
 
 use crate::e2e::repositories::ObjectStore;
@@ -21,7 +21,7 @@ async fn an_object_store_lets_one_claim_win() {
     let succeeds = |command: &str| cluster.ctl(&["fleet", command, file.to_str().unwrap()]).status.success();
     let is_created = async || succeeds("create") || succeeds("status");
     cluster.until("the record", Duration::from_secs(90), is_created).await;
-    let mut store = RecordStore::of(&read_config(&file).unwrap()).unwrap();
+    let mut store = FleetStore::of(&read_config(&file).unwrap()).unwrap();
     store.id().await.unwrap();
     for number in 1..=4 {
         let claims = Vec::from_iter((0..5).map(|host| Generation {
@@ -63,7 +63,7 @@ async fn the_record_is_beside_the_backups(cluster: &Cluster, server: &ObjectStor
     let sees_backup = async |in_url: &str| {
         let manifest = format!("/buckets/backups/{in_url}/backup/demo/1F/backup.manifest");
         server.request(&manifest, &["-T", file.to_str().unwrap()]);
-        let mut store = RecordStore::of(&read_config(&file).unwrap()).unwrap();
+        let mut store = FleetStore::of(&read_config(&file).unwrap()).unwrap();
         store.id().await.unwrap();
         store.has_backup().await.unwrap()
     };

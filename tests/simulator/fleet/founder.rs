@@ -7,7 +7,7 @@ use std::time::Duration;
 use pgherd::cluster::operations::running::{Run, RunResult};
 use pgherd::dcs::memory::MemoryStore;
 use pgherd::operations::generation::{FleetRecovery, FounderPorts, FounderState, GenerationPhase, GenerationPlan};
-use pgherd::operations::record::{RecordStore, RunOrigin, RunRecord};
+use pgherd::operations::record::{RunOrigin, RunRecord, RunStore};
 use pgherd::operations::runner;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -114,7 +114,7 @@ async fn recover(plan: GenerationPlan, fault: (Fault, GenerationPhase, bool)) ->
     for _ in 0..3 {
         founder.killed = CancellationToken::new();
         let (killed, clock) = (founder.killed.clone(), Arc::new(SimClock { began, off_by_ms: Arc::default() }));
-        let store = RecordStore { dcs: MemoryStore::new().handle("sim", None), clock, stop: CancellationToken::new() };
+        let store = RunStore { dcs: MemoryStore::new().handle("sim", None), clock, stop: CancellationToken::new() };
         let record = RunRecord::new(store, Run::default(), RunOrigin::Local, false);
         let mut procedure = FleetRecovery { ports: &mut founder, plan };
         let end = killed.run_until_cancelled(runner::run(&mut procedure, &record, || true)).await;

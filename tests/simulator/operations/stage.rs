@@ -12,7 +12,7 @@ use pgherd::cluster::operations::running::{Run, Runs};
 use pgherd::ctl::view::{MemberReports, OperationStatus, operation_status, with_runs};
 use pgherd::dcs::{Dcs, update_runs};
 use pgherd::operations::queue::OperationQueue;
-use pgherd::operations::record::{RecordStore, RunOrigin, RunRecord};
+use pgherd::operations::record::{RunOrigin, RunRecord, RunStore};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -81,9 +81,9 @@ impl Stage {
         Ok(stage)
     }
 
-    fn store(&self, dcs: Arc<dyn Dcs>, off_by_ms: i64) -> RecordStore {
+    fn store(&self, dcs: Arc<dyn Dcs>, off_by_ms: i64) -> RunStore {
         let clock = SimClock { began: self.sim.servers.began, off_by_ms: Arc::new(Mutex::new(off_by_ms)) };
-        RecordStore { dcs, clock: Arc::new(clock), stop: CancellationToken::new() }
+        RunStore { dcs, clock: Arc::new(clock), stop: CancellationToken::new() }
     }
 
     fn start_queue(&self, index: usize, shared: Arc<SharedState>) -> AgentQueue {

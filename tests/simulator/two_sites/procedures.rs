@@ -12,7 +12,7 @@ use pgherd::dcs::Dcs;
 use pgherd::operations::pairing::adoption::{NewSite, SiteAdoption};
 use pgherd::operations::pairing::removal::SiteRemoval;
 use pgherd::operations::pairing::{PairingPorts, SiteRole};
-use pgherd::operations::record::{RecordStore, RunOrigin, RunRecord};
+use pgherd::operations::record::{RunOrigin, RunRecord, RunStore};
 use pgherd::operations::runner;
 use pgherd::operations::sites::SiteHost as _;
 use serde_json::{Map, Value, json};
@@ -123,7 +123,7 @@ impl Pair {
             sites: self.sites.each_ref().map(|sim| (Arc::clone(&sim.servers), Arc::clone(&sim.members[0].processes))),
         };
         let clock = Arc::new(SimClock { began: self.sites[0].servers.began, off_by_ms: Arc::default() });
-        let store = RecordStore { dcs: Arc::clone(&operator.stores[0]), clock, stop: CancellationToken::new() };
+        let store = RunStore { dcs: Arc::clone(&operator.stores[0]), clock, stop: CancellationToken::new() };
         let run = Run { id: self.orders.to_string(), ..Run::default() };
         let (record, outcome) = (Arc::new(RunRecord::new(store, run, RunOrigin::Local, false)), Ordered::default());
         self.last_run = Some(Arc::clone(&record));

@@ -12,7 +12,7 @@ use pgherd_config::backup::shell_quote;
 use pgherd_config::fleet::FleetConfig;
 use pgherd_config::{DcsConfig, merge};
 use pgherd_io::files;
-use pgherd_io::record::{FleetKey, RecordStore};
+use pgherd_io::record::{FleetKey, FleetStore};
 
 use super::{check_id, unreadable};
 
@@ -26,7 +26,7 @@ pub(super) async fn run(context: &Context<'_>, config: &FleetConfig, file: &Path
     let is_new = !Path::new(key_file).exists();
     let new = is_new.then(FleetKey::generate).transpose().map_err(|error| no_key(error.to_string()))?;
     let key = new.as_deref().and_then(FleetKey::parse).map_or_else(|| FleetKey::read(key_file), Ok).map_err(no_key)?;
-    let store = RecordStore::open(config, key).map_err(unreadable)?;
+    let store = FleetStore::open(config, key).map_err(unreadable)?;
     check_id(config, &store, file).await?;
     let file = shell_quote(&file.to_string_lossy());
     if store.exists().await.map_err(unreadable)? {
@@ -89,7 +89,7 @@ fn check_owner(config: &FleetConfig) -> Result<(), CtlError> {
 async fn running_cluster(
     context: &Context<'_>,
     config: &FleetConfig,
-    store: &RecordStore,
+    store: &FleetStore,
 ) -> Result<Option<(Generation, BTreeMap<String, String>)>, CtlError> {
     let (FleetConfig { scope, repository, .. }, settings) = (config, &context.settings);
     let has_own_etcd = matches!(&settings.dcs, DcsConfig::Etcd3(etcd) if etcd.hosts_file.is_some());

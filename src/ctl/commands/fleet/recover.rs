@@ -14,7 +14,7 @@ use pgherd_cluster::printable;
 use pgherd_config::backup::shell_quote;
 use pgherd_config::fleet::FleetConfig;
 use pgherd_ha::fleet::Silences;
-use pgherd_io::record::RecordStore;
+use pgherd_io::record::FleetStore;
 
 use super::{open, unreadable};
 
@@ -26,7 +26,7 @@ const LEADER_LIMIT: Duration = Duration::from_secs(3600);
 
 /// The record, read again and again.
 struct RecordWatch {
-    store: RecordStore,
+    store: FleetStore,
     record: FleetRecord,
     silences: Silences,
     read_at: Instant,
@@ -136,6 +136,12 @@ async fn find_lost_hosts(
         let why = if config.policy.has_own_etcd { "etcd has a majority" } else { "a member with data is left" };
         let error = CtlError::new(format!("{why}, so the members can choose a leader without a new generation"));
         return Err(error.next(format!("on {}: pgherdctl explain", printable::line(name))));
+    }
+    // In maintenance mode, a primary goes on without the DCS, and no generation begins beside a primary.
+    if let Some((name, _)) = watch.present().find(|(_, report)| report.sees_leader && watch.record.is_paused()) {
+        let name = printable::line(name);
+        let error = CtlError::new(format!("the cluster is in maintenance mode, and {name} still runs its primary"));
+        return Err(error.next(format!("on {name}: pgherdctl dcs recover {scope}; then: pgherdctl resume {scope}")));
     }
     let is_lost = |name: &&String| !watch.present().any(|(present, _)| present == *name);
     let unknown = watch.record.state.iter().flat_map(|state| &state.voters);

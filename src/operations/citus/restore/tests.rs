@@ -5,7 +5,7 @@ use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use super::*;
-use crate::record::{RecordStore, RunOrigin};
+use crate::record::{RunOrigin, RunStore};
 use crate::runner;
 use pgherd_cluster::citus::points::ConsistentPoint;
 use pgherd_cluster::operations::order::Order;
@@ -100,7 +100,7 @@ impl GroupsHost for FakeGroups {
 }
 
 fn record(host: &FakeGroups, run: Run, origin: RunOrigin) -> RunRecord {
-    let store = RecordStore { dcs: Arc::clone(&host.1), clock: Arc::new(SystemClock), stop: CancellationToken::new() };
+    let store = RunStore { dcs: Arc::clone(&host.1), clock: Arc::new(SystemClock), stop: CancellationToken::new() };
     RunRecord::new(store, run, origin, false)
 }
 
