@@ -66,7 +66,10 @@ pub(super) fn check_single_member(
         && !settings.is_standby_cluster();
     // With an external etcd, the cluster may have members outside of this release.
     if is_strict && view.members.iter().all(|member| member.name.starts_with(&values.name)) {
-        return Err(Failure::new("with synchronous_mode_strict, a single member completes no commit"));
+        return Err(Failure::new(
+            "with synchronous_mode_strict, a single member completes no commit; keep two replicas, or set \
+             config.bootstrap.dcs.synchronous_mode_strict to false",
+        ));
     }
     Ok(())
 }

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::COORDINATOR;
 use crate::ClusterView;
+use crate::tags::is_truthy;
 
 /// The order of `group rebalance` or `group drain`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -113,6 +114,11 @@ impl MoveOrder {
             let why = format!("{} of the coordinator runs Patroni, which would register the group again", member.name);
             return Some((why, "first let pgherd run all members of group 0".to_owned()));
         }
+        let pause = view.workers.get(&group).and_then(|keys| keys.config_document()?.get("pause"));
+        if pause.is_some_and(is_truthy) {
+            let why = format!("group {group} is in maintenance mode, so its servers would go on running");
+            return Some((why, format!("pgherdctl resume --group {group}")));
+        }
         self.obstacle(databases)
     }
 
@@ -154,6 +160,18 @@ impl MoveOrder {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_group_in_maintenance_mode_is_not_drained() {
+        for is_paused in [false, true] {
+            let document = Some(serde_json::Map::from_iter([("pause".to_owned(), is_paused.into())]));
+            let config = Some(crate::view::ConfigKey { version: crate::Version::default(), document });
+            let worker = ClusterView { config, ..ClusterView::default() };
+            let view = ClusterView { workers: [(2, worker)].into(), ..ClusterView::default() };
+            let obstacle = MoveOrder { drain: Some(2), block_writes: false }.obstacle_in(&view, &[]);
+            assert_eq!(obstacle.map(|(_, next)| next), is_paused.then(|| "pgherdctl resume --group 2".to_owned()));
+        }
+    }
 
     #[test]
     fn an_order_is_refused_only_for_what_it_would_move() {

@@ -187,6 +187,10 @@ impl Order {
             Self::Upgrade(order) if order.rehearse => agent("upgrade --rehearse", &[StagedData, Members], None),
             Self::Upgrade(_) => agent("upgrade", &[StagedData, Members, Passwords], None),
             Self::RotateAuthority(_) => agent("rotate authority", &[Members, Passwords], None),
+            // A rotation would wait for the hosts that a drain removes.
+            Self::MoveShards(order) if order.drain.is_some() => {
+                agent(order.command(), &[Claim::Shards, Passwords], None)
+            }
             Self::MoveShards(order) => agent(order.command(), &[Claim::Shards], None),
             Self::SwitchSite { .. } => agent("switchover --site", &[Members], None),
             Self::TakeOver { .. } => agent("failover --site", &[], None),

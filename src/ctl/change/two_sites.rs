@@ -23,7 +23,9 @@ use pgherd_cluster::operations::order::{Order, OrderTerms};
 use pgherd_cluster::sites::SiteRecord;
 use pgherd_cluster::sites::conditions::Sites;
 use pgherd_cluster::sites::contact::{SiteOrderKind, SiteState};
+use pgherd_cluster::slots::PermanentSlot;
 use pgherd_cluster::{ClusterView, MemberReport};
+use pgherd_config::Dynamic;
 use pgherd_operations::sites::{NO_SITES, living_writer, refusal, unreadiness};
 
 pub(crate) mod pairing;
@@ -158,6 +160,14 @@ impl<'a> WriterCommand<'a> {
             |view: &ClusterView| view.members.iter().any(|it| MemberReport::of(&it.data).backup.is_some());
         if has_backups(old) && !has_backups(new) {
             session.warn(&format!("site {site} has no section `backup`: while it writes, nothing is backed up"))?;
+        }
+        let slots = new.config_document().map(|document| Dynamic::from_document(document).0.slots).unwrap_or_default();
+        let logical =
+            slots.iter().filter(|(_, slot)| matches!(PermanentSlot::read(slot), PermanentSlot::Logical { .. }));
+        if let Some(names) = logical.map(|(name, _)| name.clone()).reduce(|all, name| format!("{all}, {name}")) {
+            session.warn(&format!(
+                "site {site} creates its permanent logical slots {names} anew, so their consumers get no earlier changes"
+            ))?;
         }
         let mut reports = ServerReports::new();
         for view in [old, new] {

@@ -16,7 +16,7 @@ use crate::args::time_span::seconds_of_a_week;
 use crate::change::claims;
 use crate::change::cluster_session::ClusterSession;
 use crate::{Context, CtlError, Exit};
-use pgherd_answers::view::{Groups, parts};
+use pgherd_answers::view::{Groups, Mode, parts};
 use pgherd_api::Client;
 use pgherd_api::login::{DatabaseUser, LoginResult};
 use pgherd_cluster::operations::order::Claim;
@@ -161,11 +161,19 @@ pub(super) async fn run(context: &Context<'_>, args: &RotateArgs) -> Result<Exit
     if waits { rotation.session.wait_until_healthy(&rotation.view).await } else { Ok(end) }
 }
 
-/// Two sites share their secrets, and only the writer can set passwords.
+/// The passwords are part of the data, so only the cluster that accepts writes can set them.
 fn check_writer(view: &ClusterView) -> Result<(), CtlError> {
-    let Some(record) = SiteRecord::of(view).filter(|record| !record.writes()) else { return Ok(()) };
-    let next = format!("run it in site {}, for both sites", record.other.name);
-    Err(CtlError::new(format!("site {} only follows", record.here)).next(next))
+    match SiteRecord::of(view) {
+        Some(record) if !record.writes() => {
+            let next = format!("run it in site {}, for both sites", record.other.name);
+            Err(CtlError::new(format!("site {} only follows", record.here)).next(next))
+        }
+        None if Mode::of(view.config_document()).is_standby_cluster => {
+            let error = CtlError::new("a standby cluster gets its passwords from the cluster that it follows");
+            Err(error.next("change them there, and replace the files here; or make both clusters two sites"))
+        }
+        Some(_) | None => Ok(()),
+    }
 }
 
 /// The members, all of which must be able to say whether they have the new password.

@@ -8,7 +8,8 @@ use super::database::{DatabaseAddress, LinkDatabase};
 use crate::args::features::Completion;
 use crate::database::member_login::member_login;
 use crate::{Context, CtlError, Exit};
-use pgherd_answers::view::{Groups, is_plain_host};
+use pgherd_answers::view::{Groups, Mode, is_plain_host};
+use pgherd_cluster::sites::SiteRecord;
 use pgherd_cluster::{ClusterView, Member};
 use pgherd_config::backup::shell_quote;
 use pgherd_config::{Dynamic, merge};
@@ -113,6 +114,14 @@ impl<'a> ClusterEnd<'a> {
             return Err(CtlError::new("a Citus cluster cannot have a link").next("move the database with pg_dump"));
         }
         let view = context.load_known(name, Groups::Plain).await?;
+        if let Some(record) = SiteRecord::of(&view).filter(|record| !record.writes()) {
+            let error = CtlError::new(format!("site {} only follows, so it cannot have a link", record.here));
+            return Err(error.next(format!("run it in site {}", record.other.name)));
+        }
+        if Mode::of(view.config_document()).is_standby_cluster {
+            let error = CtlError::new(format!("{name} is a standby cluster, so it cannot have a link"));
+            return Err(error.next("link the cluster that it follows"));
+        }
         Ok(Self { context, name: name.to_owned(), view })
     }
 
