@@ -175,6 +175,22 @@ impl FleetConfig {
         }
     }
 
+    /// The names of this file's settings that a configuration from the leader does not have, or with another value.
+    pub fn not_in_force(&self, document: &Map<String, Value>) -> Vec<String> {
+        fn walk(path: &str, own: &Value, copied: &Value, found: &mut Vec<String>) {
+            match own.as_object() {
+                Some(own) => own.iter().for_each(|(key, own)| walk(&format!("{path}.{key}"), own, &copied[key], found)),
+                None if merge::equal(own, copied) => {}
+                None => found.push(path.to_owned()),
+            }
+        }
+        let mut found = Vec::new();
+        for (section, own) in &self.member {
+            walk(section, own, document.get(section).unwrap_or(&Value::Null), &mut found);
+        }
+        found
+    }
+
     /// What an agent would only warn of in the members' settings. `pgherd up` does not refuse that, because a later
     /// version may find more.
     pub fn mistakes(&self) -> Option<String> {
@@ -373,6 +389,18 @@ mod tests {
         {
             assert!(with(more).mistakes().is_some_and(|text| text.contains(option)), "{more}");
         }
+    }
+
+    #[test]
+    fn settings_that_the_leaders_configuration_lacks_are_named() {
+        let fleet = |more: &str| build(&format!("scope: demo\nfleet: {{size: 3}}\n{BACKUP}\n{more}")).unwrap();
+        let (old, mut document) = (fleet("postgresql: {parameters: {work_mem: 4MB}}"), Map::new());
+        old.adapt(&mut document);
+        assert_eq!(old.not_in_force(&document), Vec::<String>::new());
+        let new = fleet("postgresql: {parameters: {work_mem: 8MB}}\nlog: {type: json}");
+        let mut names = new.not_in_force(&document);
+        names.sort();
+        assert_eq!(names, ["log.type", "postgresql.parameters.work_mem"]);
     }
 
     #[test]

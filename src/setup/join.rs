@@ -241,6 +241,12 @@ impl Joining<'_> {
         if let Some(fleet) = fleet {
             fleet.use_own_login(&mut document);
             fleet.use_own_declaration(&mut document);
+            for name in fleet.not_in_force(&document) {
+                say(&format!(
+                    "Warning: {name} in the fleet's file is not in force, because a new member copies the leader's \
+                     settings; use `pgherdctl edit-config`, or edit the files of the members"
+                ));
+            }
         }
         if places.dir.is_none() && !places.members().is_empty() {
             say("This host has another member: give each a share of postgresql.memory in its file");

@@ -5,6 +5,7 @@
 //! note      what the machine remembers across a boot
 //! probe     the state of its member
 //! reporter  the task that writes and reads the record
+//! login     the member's login at the store
 //! steps     the steps
 //! recovery  the step with which a founder goes on after the loss of hosts
 //! shutdown  what the machine does before it is off
@@ -40,6 +41,7 @@ use super::services::OnDemand;
 use super::{existing, hand_over, init, peers, say};
 
 mod liveness;
+mod login;
 mod note;
 mod probe;
 mod recovery;
@@ -98,6 +100,7 @@ pub async fn up(args: &UpArgs) -> Result<(), Failure> {
         activity: String::new(),
         last: None,
         unusable_since: None,
+        login_error: None,
     };
     let ended = machine.run().await;
     ended.and(machine.shut_down().await)
@@ -132,6 +135,8 @@ struct Machine<'a> {
     last: Option<Arc<Reading>>,
     /// Since when no round could use the record.
     unusable_since: Option<Instant>,
+    /// Why the member has no login that the store accepts, although this machine has one.
+    login_error: Option<String>,
 }
 
 impl Machine<'_> {
@@ -189,6 +194,9 @@ impl Machine<'_> {
             self.say_role(report.phase);
         }
         self.unusable_since = record.is_err().then(|| self.unusable_since.unwrap_or_else(Instant::now));
+        if record.is_ok() && matches!(report.phase, HostPhase::Leads | HostPhase::Streams) {
+            self.login_error = self.pass_login_on().await.err().map(|error| short(&chain(&error)));
+        }
         // A full disk must not keep a member from stopping.
         let noted = self.remember(&reading).and(self.mark(&reading));
         noted.unwrap_or_else(|error| say(&format!("Warning: {}", chain(&error))));
@@ -270,7 +278,7 @@ impl Machine<'_> {
             Ok(record) => Some(FleetMarker {
                 file: std::path::absolute(&self.args.file).unwrap_or_default().display().to_string(),
                 authority: record.content.state.as_ref().and_then(|it| Some(only_id(it.files.get(&certificate)?))),
-                record_error: None,
+                record_error: self.login_error.clone(),
             }),
             Err((why, _)) => with_error(Some(short(why))).filter(|_| has_lasted),
         };

@@ -1,7 +1,7 @@
 //! `pgherd up` on hosts that a script starts and ends, as a platform does. `make test-fleet` runs all of it.
 
 mod balancer;
-mod platform;
+pub(super) mod platform;
 mod stores;
 
 use std::fs;
@@ -161,6 +161,28 @@ fn a_rotation_shuts_a_former_machine_out_of_the_record() {
         platform.wait_whole(&[0, 1, 2, 3]);
         assert!(platform.lab.output(3).contains("The earlier data are kept in"));
         assert_nothing_lost(platform.lab, &writer, 0, "the rotations");
+    });
+}
+
+#[test]
+fn in_maintenance_mode_the_advice_recovers_the_primary_that_is_left() {
+    lab::run(|lab| {
+        let mut platform = Platform::create(lab, 3, "never");
+        let writer = platform.start_writing(&[0, 1, 2]);
+        platform.lab.succeeds(0, &["pause", "--wait"]);
+        // The leader's host writes the state in its next round.
+        let since = Instant::now();
+        platform.until("some beats", |_| since.elapsed() > Duration::from_secs(3));
+        platform.cut_power(&[1, 2]);
+        platform.launch(&[3, 4]);
+        platform.until("advice", |it| text(&it.command(&["recover", "--yes"])).contains("pgherdctl dcs recover demo"));
+        let asked = text(&platform.lab.ctl(0, &["dcs", "recover", CLUSTER, "--yes"]));
+        let lost = asked.split_once("--lost ").and_then(|(_, rest)| rest.split_whitespace().next()).expect(&asked);
+        platform.lab.succeeds(0, &["dcs", "recover", CLUSTER, "--lost", lost]);
+        platform.lab.succeeds(0, &["resume", CLUSTER]);
+        platform.wait_whole(&[0, 3, 4]);
+        platform.wait_for_write(&writer);
+        assert_nothing_lost(platform.lab, &writer, 0, "the recovery in maintenance mode");
     });
 }
 

@@ -5,8 +5,10 @@ use std::path::PathBuf;
 use std::process::Output;
 use std::time::Instant;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
+use crate::e2e::repositories::SECRET_KEY;
+use crate::hosts::bucket::start_store;
 use crate::hosts::lab::{self, CLUSTER, Lab, text};
 use crate::hosts::query;
 use crate::support::network::{self, Cut, address};
@@ -45,6 +47,22 @@ impl<'a> Platform<'a> {
         let settings = format!("size: {size}, forget_after: {WAITING}s, recover_after: {recover_after}");
         let platform = Self::describe(lab, "fleet", &settings);
         platform.succeeds(&["create"]);
+        platform
+    }
+
+    /// Starts an S3 store in the office, and creates the fleet there.
+    pub fn in_object_store(lab: &'a mut Lab, settings: &str) -> Self {
+        let mut platform = Self::describe(lab, "fleet", settings);
+        let dir = platform.dir.clone();
+        let port = start_store(platform.lab, OFFICE, &dir);
+        let repository = json!({
+            "type": "s3", "path": "/demo", "bucket": "backups", "endpoint": address(OFFICE), "port": port,
+            "uri_style": "path", "region": "us-east-1", "ca_file": dir.join("ca.pem"),
+            "key": "pgherd", "key_secret": SECRET_KEY,
+        });
+        platform.edit(dir.join("backups").to_str().unwrap(), &repository.to_string());
+        // In its first seconds, SeaweedFS answers no conditional write.
+        platform.until("record", |it| it.command(&["create"]).status.success());
         platform
     }
 

@@ -1,30 +1,31 @@
 //! Fleets with their backups in an object store, and with an external DCS.
 
+use std::path::Path;
+
 use serde_json::json;
 
 use super::platform::{OFFICE, Platform, WAITING};
 use super::{lose_all, rotate};
 use crate::e2e::repositories::SECRET_KEY;
 use crate::hosts::assert_nothing_lost;
-use crate::hosts::bucket::start_store;
 use crate::hosts::lab::{self, Lab, text};
 use crate::support::network::{address, shell};
+
+/// The member of this host has a login that the store does not know, and the fleet's file has a valid one.
+fn replace_revoked_login(platform: &mut Platform<'_>, host: usize) {
+    let file = platform.lab.dir(host).join("demo.yml");
+    let read = |file: &Path| std::fs::read_to_string(file).unwrap();
+    std::fs::write(&file, read(&file).replace(SECRET_KEY, "revoked")).unwrap();
+    platform.lab.wait_for(host, "now uses the login at the store");
+    assert!(read(&file).contains(SECRET_KEY));
+}
 
 #[test]
 fn a_fleet_lives_in_an_object_store() {
     lab::run(|lab| {
         let settings = format!("size: 2, forget_after: {WAITING}s, recover_after: {WAITING}s");
-        let mut platform = Platform::describe(lab, "fleet", &settings);
+        let mut platform = Platform::in_object_store(lab, &settings);
         let dir = platform.dir.clone();
-        let port = start_store(platform.lab, OFFICE, &dir);
-        let repository = json!({
-            "type": "s3", "path": "/demo", "bucket": "backups", "endpoint": address(OFFICE), "port": port,
-            "uri_style": "path", "region": "us-east-1", "ca_file": dir.join("ca.pem"),
-            "key": "pgherd", "key_secret": SECRET_KEY,
-        });
-        platform.edit(dir.join("backups").to_str().unwrap(), &repository.to_string());
-        // In its first seconds, SeaweedFS answers no conditional write.
-        platform.until("record", |it| it.command(&["create"]).status.success());
         platform.launch(&[0]);
         platform.lab.wait_for(0, "leads cluster");
         // Later machines have another login in their file than the leader.
@@ -35,6 +36,7 @@ fn a_fleet_lives_in_an_object_store() {
         platform.wait_whole(&[0, 1]);
         let member = std::fs::read_to_string(platform.lab.dir(1).join("demo.yml")).unwrap();
         assert!(member.contains("new-id") && !member.contains(" key: pgherd"), "{member}");
+        replace_revoked_login(&mut platform, 1);
         rotate(&mut platform, &[0, 1]);
         lose_all(&mut platform, &[0, 1], &[2, 3], |_| {});
     });
