@@ -302,6 +302,14 @@ impl Installation {
         }
     }
 
+    /// The directory of the programs for the version before an upgrade, which `bin_dir` may still name.
+    pub fn earlier_programs(&self, major: u32) -> Option<PathBuf> {
+        let configured = self.config().bin_dir.clone();
+        let is_named = version_paths::names_version(&configured, major);
+        let programs = if is_named { Some(PathBuf::from(configured)) } else { self.programs_for(major) };
+        programs.filter(|directory| directory.join(self.program_name("postgres")).is_file())
+    }
+
     /// The directory of the programs if none is configured. It is looked up once for each major version of the data
     /// directory.
     fn bin_dir(&self) -> Option<PathBuf> {

@@ -40,6 +40,11 @@ pub(super) fn programs_beside(configured: &Path, major: u32) -> Option<PathBuf> 
     Some(other).filter(|directory| directory.join("postgres").is_file()).or_else(|| usual_programs(major))
 }
 
+/// Whether the path has the number of this major version (`180000`).
+pub(super) fn names_version(directory: &str, major: u32) -> bool {
+    version_number(directory).is_some_and(|(number, _)| number * 10_000 == major)
+}
+
 /// A distribution's directory of the programs for this major version.
 pub(super) fn usual_programs(major: u32) -> Option<PathBuf> {
     installed("postgres").into_iter().find_map(|(found, directory)| (found == major).then_some(directory))

@@ -212,7 +212,8 @@ fn the_way_back_from_an_upgrade_gets_the_present_passwords() {
         lab.succeeds(0, &["upgrade", "demo", "--to", "15", "--without-rehearsal", "--confirm", "demo"]);
         let old_password = lab.password(0);
         lab.succeeds(0, &["rotate", "authority", "--yes"]);
-        lab.succeeds(0, &["upgrade", "demo", "--back", "--confirm", "demo"]);
+        let said = lab.ctl(0, &["upgrade", "demo", "--back", "--confirm", "demo"]);
+        assert!(said.status.success() && !lab::text(&said).contains("will not follow"), "{said:?}{}", lab.logs());
         let version =
             |password: &str| lab::text(&psql(1, password).args(["-c", "SHOW server_version_num"]).output().unwrap());
         assert!(version(&lab.password(0)).starts_with("14"), "{}", lab.logs());

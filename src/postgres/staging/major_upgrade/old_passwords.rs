@@ -33,7 +33,7 @@ pub(crate) async fn renew(installation: &Installation, id: &SystemId) -> Result<
         Ok(old)
     };
     let old = blocking(find).await?;
-    let programs = version::of_data_dir(&old).and_then(|major| installation.programs_for(major));
+    let programs = version::of_data_dir(&old).and_then(|major| installation.earlier_programs(major));
     let programs =
         programs.ok_or_else(|| PgError::Refused("the programs of the old version are missing".to_owned()))?;
     let server = IsolatedServer::prepare(installation, old.clone(), true).await?.with_programs(&programs);
