@@ -17,7 +17,7 @@ use crate::processes::process::{PidFileOwner, Postmaster};
 use crate::processes::programs::Program;
 use crate::wal::archive_reader::ArchiveReader;
 use crate::wal::skipped_timelines::reserve_timelines;
-use crate::wal::{unused_segments, wal_fetch};
+use crate::wal::{abandoned_segments, unused_segments, wal_fetch};
 use crate::{PgError, blocking};
 use pgherd_cluster::{HistoryLine, Role, Timeline};
 use pgherd_io::clock::{Clock, SystemClock, local_zone};
@@ -117,6 +117,7 @@ async fn request(inner: &Arc<ServerInner>, postmaster: Postmaster, cancel: &Canc
     let (noted, need) = (directory.clone(), inner.known.lock().archive_need);
     let (wal_dir, taken) = (inner.installation.wal_dir(), target_timeline::taken_numbers(inner));
     blocking(move || {
+        abandoned_segments::mark_archived(&wal_dir);
         reserve_timelines(&wal_dir, &taken).and_then(|()| promotion::write_marker(&noted, postmaster, need))
     })
     .await?;

@@ -1,5 +1,6 @@
 //! WAL in `pg_wal` and in the archive.
 
+pub(super) mod abandoned_segments;
 pub(super) mod archive;
 pub(super) mod archive_end;
 pub mod archive_gap;
