@@ -236,8 +236,15 @@ fn reached_modules<'a>(module: &'a str, uses: &'a BTreeMap<String, BTreeSet<Stri
     found
 }
 
-/// By module: the modules that it uses. Without tests.
+/// By module: the modules that it uses, without those below it, which belong to it.
 fn module_uses() -> BTreeMap<String, BTreeSet<String>> {
+    let mut uses = uses_with_children();
+    uses.iter_mut().for_each(|(module, used)| used.retain(|other| !contains(module, other)));
+    uses
+}
+
+/// By module: the modules that it uses. Without tests.
+fn uses_with_children() -> BTreeMap<String, BTreeSet<String>> {
     let mut modules = BTreeMap::new();
     for (file, text) in sources().iter().filter(|(file, _)| !file.starts_with("bin/") && !is_test(file)) {
         let module = file.trim_end_matches(".rs").trim_end_matches("/mod").trim_end_matches("/lib").replace('/', "::");
@@ -272,7 +279,7 @@ fn patronictl_has_its_own_directory() {
 
 #[test]
 fn files_do_not_import_each_other() {
-    let uses = module_uses();
+    let uses = uses_with_children();
     let reached: BTreeMap<&str, BTreeSet<&str>> =
         uses.keys().map(|module| (module.as_str(), reached_modules(module, &uses))).collect();
     let mut circles = BTreeSet::new();
