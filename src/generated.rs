@@ -2,6 +2,7 @@
 //! They are part of the repository, and `tests/programs/generated.rs` checks that they are up to date.
 
 mod commands;
+pub mod crossings;
 mod settings;
 
 use clap::{Command, CommandFactory};
@@ -24,6 +25,7 @@ pub fn generated_files() -> Vec<(String, Vec<u8>)> {
         ("src/guide/reference/exit_codes.md", commands::exit_codes()),
         ("src/guide/reference/settings.md", settings::page()),
         ("src/guide/reference/conditions.md", conditions::reference()),
+        ("src/guide/reference/crossings.md", crossings::page()),
         ("deploy/monitoring/alerts.yml", conditions::with_alerts(prometheus::ALERTS)),
         ("src/guide/rules.md", rules_page()),
     ];

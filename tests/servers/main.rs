@@ -6,6 +6,7 @@
 
 mod broken_requests;
 mod container;
+mod crossings;
 mod dcs_contract;
 mod demo;
 mod e2e;

@@ -14,6 +14,7 @@ use serde_json::Value;
 
 use crate::support::harness::{pg_bin, program_path};
 use crate::support::network::{self, address, namespace};
+use crate::support::prerequisites::cache;
 use crate::support::processes::{kill_processes_of, processes_of};
 use crate::support::wait::Wait;
 
@@ -112,6 +113,14 @@ impl Lab {
             steps: Vec::new(),
             began: Instant::now(),
         }
+    }
+
+    /// Uses this PostgreSQL from now on, and a pgBackRest that knows the versions after 15.
+    pub fn use_later_postgres(&mut self, programs: PathBuf) {
+        let engine = cache().join("pgbackrest").canonicalize().expect("pgBackRest is installed: run .ci/setup test");
+        let path = [programs.as_path(), engine.parent().unwrap()].map(|it| it.display().to_string()).join(":");
+        self.variables.push(("PATH", format!("{path}:{}", std::env::var("PATH").unwrap())));
+        self.postgres = Some(programs);
     }
 
     pub fn dir(&self, host: usize) -> PathBuf {
@@ -313,6 +322,11 @@ impl Lab {
     /// Only sends the signal.
     pub fn terminate(&self, host: usize) {
         nix::sys::signal::kill(Pid::from_raw(self.commands[&host].id().cast_signed()), Signal::SIGTERM).unwrap();
+    }
+
+    /// Whether the member of this host was started, and neither stopped nor switched off since.
+    pub fn runs(&self, host: usize) -> bool {
+        self.commands.contains_key(&host)
     }
 
     /// Kills everything on a host, as the loss of its power does.

@@ -2,7 +2,7 @@
 //! three hosts in each site, and prints their times.
 
 mod conditions;
-mod fixture;
+pub(super) mod fixture;
 mod guards;
 mod losses;
 mod switchovers;

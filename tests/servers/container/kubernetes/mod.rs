@@ -2,6 +2,7 @@
 //! application writes through the Service, and no acknowledged row may be lost.
 
 mod application;
+mod crossings;
 mod faults;
 mod manifests;
 mod nodes;

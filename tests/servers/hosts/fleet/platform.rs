@@ -61,8 +61,10 @@ impl<'a> Platform<'a> {
             "key": "pgherd", "key_secret": SECRET_KEY,
         });
         platform.edit(dir.join("backups").to_str().unwrap(), &repository.to_string());
-        // In its first seconds, SeaweedFS answers no conditional write.
-        platform.until("record", |it| it.command(&["create"]).status.success());
+        // In its first seconds, SeaweedFS answers no conditional write, although it may carry one out.
+        platform.until("record", |it| {
+            it.command(&["create"]).status.success() || text(&it.command(&["status"])).contains("generation 0")
+        });
         platform
     }
 

@@ -24,7 +24,7 @@ pub const WEST: usize = 1;
 pub const NAMES: [&str; 2] = ["east", "west"];
 
 /// The most hosts of a site.
-const HOSTS: usize = 3;
+pub const HOSTS: usize = 3;
 
 /// Time between two runs of a command whose answer is awaited. The hosts need the processors.
 const PAUSE: Duration = Duration::from_millis(300);
@@ -48,14 +48,8 @@ pub fn with_sites(size: usize, has_backups: bool, test: impl FnOnce(&mut Sites<'
 pub fn with_sites_of(postgres: PathBuf, size: usize, has_backups: bool, test: impl FnOnce(&mut Sites<'_>)) {
     lab::run(|lab| {
         lab.postgres = Some(postgres);
-        let line = LongLine::to(HOSTS..2 * HOSTS + 1, Duration::from_millis(30));
-        let create = |lab: &mut Lab, site: usize, args: &[String]| {
-            let (first, repository) = (site * HOSTS, lab.dir(0).with_file_name(NAMES[site]).display().to_string());
-            network::shell(&format!("install -d -o postgres {repository}"));
-            let backup = ["--backup", &repository].into_iter().filter(|_| has_backups);
-            lab.start(first, &Vec::from_iter(args.iter().map(String::as_str).chain(backup)));
-            (first + 1..first + size).for_each(|host| lab.join(host, first, &[]));
-        };
+        let line = line_to_the_west();
+        let create = |lab: &mut Lab, site: usize, args: &[String]| create_site(lab, site, size, has_backups, args);
         create(lab, EAST, &["init", CLUSTER, "--address", &network::address(0)].map(str::to_owned));
         let (checked_at, writer) = (Instant::now(), Writer::on_hosts(HOSTS + size, lab.password(0).trim()));
         let invitation = lab.invitation(0, &["--site", "west", "--here", "east"]);
@@ -65,6 +59,24 @@ pub fn with_sites_of(postgres: PathBuf, size: usize, has_backups: bool, test: im
         test(&mut sites);
         println!("Aims that were missed: {:?}", sites.lab.late_steps());
     });
+}
+
+pub fn line_to_the_west() -> LongLine {
+    LongLine::to(HOSTS..2 * HOSTS + 1, Duration::from_millis(30))
+}
+
+/// The directory for the backups of a site.
+pub fn repository(lab: &Lab, site: usize) -> String {
+    lab.dir(0).with_file_name(NAMES[site]).display().to_string()
+}
+
+/// Starts the first host of a site with these arguments of `pgherd`, and lets the others join.
+pub fn create_site(lab: &mut Lab, site: usize, size: usize, has_backups: bool, args: &[String]) {
+    let (first, repository) = (site * HOSTS, repository(lab, site));
+    network::shell(&format!("install -d -o postgres {repository}"));
+    let backup = ["--backup", &repository].into_iter().filter(|_| has_backups);
+    lab.start(first, &Vec::from_iter(args.iter().map(String::as_str).chain(backup)));
+    (first + 1..first + size).for_each(|host| lab.join(host, first, &[]));
 }
 
 impl Sites<'_> {
@@ -163,7 +175,7 @@ impl Sites<'_> {
 
     pub fn power_on(&mut self, hosts: impl IntoIterator<Item = usize>) {
         for host in hosts {
-            network::shell(&format!("ip link set v{host} up"));
+            network::plug(host, true);
             self.lab.begin(host, &["join", &network::address(host)]);
             self.down.remove(&host);
         }
