@@ -24,7 +24,8 @@ SETUPS := $(addprefix setup-,demo book package quick test container statefulset 
 
 .PHONY: help demo quick test test-slice test-only test-newest test-release test-seeds test-install run-tests fmt lint \
   doc generated build book install package build-for-glibc image $(SETUPS) setup-citus setup-released record-release \
-  bench bench-citus bench-pooler bench-applications bench-at-rest bench-ctl bench-backup recording campaign fuzz clean
+  bench bench-citus bench-pooler bench-applications bench-at-rest bench-ctl bench-backup recording campaign fuzz clean \
+  $(addprefix campaign-,plain fleet sites citus)
 
 help:
 	@echo 'make demo          a cluster with three members on this machine'
@@ -188,8 +189,17 @@ fuzz: setup-demo
 	done | xargs -r -P "$$(nproc)" -L 1 timeout $$((FUZZ_SECONDS + 60)) nice || \
 	  { echo 'At least one parser has failed: its input is in target/fuzz.'; exit 1; }
 
-campaign: setup-test
+# KINDS=plain, fleet, sites or citus selects some.
+KINDS ?= plain fleet sites citus
+campaign: $(addprefix campaign-,$(KINDS))
+
+campaign-plain: setup-test
 	$(CARGO) bench --locked --bench campaign
+
+campaign-citus: setup-citus
+campaign-fleet campaign-sites campaign-citus: export PGHERD_TEST_PROGRAMS := $(abspath $(or $(PROGRAMS),target/release))
+campaign-fleet campaign-sites campaign-citus: campaign-%: setup-test $(if $(PROGRAMS),,build)
+	$(ALONE) 'test(hosts::campaign::$*)'
 
 clean:
 	$(CARGO) clean

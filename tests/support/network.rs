@@ -161,6 +161,11 @@ pub fn close_port(i: usize, port: u16, from: usize) {
     shell(&format!("nsenter --net={} nft -f - <<'RULES'\n{table}\nRULES", namespace(i)));
 }
 
+/// Switches the far end of the host's cable on or off. Unlike [`Cut::Cable`], that works at any bridge.
+pub fn plug(i: usize, is_plugged: bool) {
+    shell(&format!("ip link set v{i} {}", if is_plugged { "up" } else { "down" }));
+}
+
 /// Ends [`Cut::Cable`], faster than [`restore`].
 pub fn reconnect(i: usize) {
     shell(&format!("ip link set v{i} master {BRIDGE}"));
@@ -168,8 +173,11 @@ pub fn reconnect(i: usize) {
 
 /// Connects the host to the bridge and removes all rules.
 pub fn restore(i: usize) {
-    shell(&format!(
-        "ip link set v{i} master {BRIDGE}; nsenter --net={} nft 'add table inet cut; delete table inet cut'",
-        namespace(i)
-    ));
+    reconnect(i);
+    unblock(i);
+}
+
+/// Removes all rules of the host, and leaves its cable as it is.
+pub fn unblock(i: usize) {
+    shell(&format!("nsenter --net={} nft 'add table inet cut; delete table inet cut'", namespace(i)));
 }

@@ -98,10 +98,15 @@ impl Writer {
     pub fn on_hosts_as(hosts: usize, user: &'static str, password: &str) -> Self {
         let created = clients::psql_as(0, user, password).args(["-c", "CREATE TABLE written (id bigint)"]).status();
         assert!(created.unwrap().success());
+        Self::on_hosts_every(clients::PAUSE, hosts, user, password)
+    }
+
+    /// Starts a client for each of so many hosts, which have the table. Each client makes this pause after a row.
+    pub fn on_hosts_every(pause: Duration, hosts: usize, user: &'static str, password: &str) -> Self {
         let log = Arc::new(Log::default());
         let client = |host: usize| {
             let (log, password) = (Arc::clone(&log), password.to_owned());
-            std::thread::spawn(move || clients::write_to_host(host, user, &password, &log))
+            std::thread::spawn(move || clients::write_to_host(host, user, &password, pause, &log))
         };
         Self { clients: (0..hosts).map(client).collect(), log }
     }

@@ -3,8 +3,9 @@
 //!
 //! Each host is a network namespace on one bridge, with an etcd member, an agent and a PostgreSQL server. Clients
 //! outside of the hosts write to every server that accepts writes, and record each acknowledged row with its time and
-//! server. `make campaign` runs several clusters at the same time. It prints a line per fault and at the end a table
-//! with a row for each program, mode and `ttl`. Environment variables, each beginning with `PGHERD_CAMPAIGN_`:
+//! server. `make campaign KINDS=plain` runs several clusters at the same time. It prints a line per fault and at the
+//! end a table with a row for each program, mode and `ttl`. Environment variables, each beginning with
+//! `PGHERD_CAMPAIGN_`:
 //!
 //! | variable | meaning | default |
 //! |---|---|---|

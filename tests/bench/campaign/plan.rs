@@ -110,7 +110,7 @@ impl Shard {
             settings.push(("ONLY", kinds.join(",")));
         }
         let settings = settings.into_iter().map(|(name, value)| format!("PGHERD_CAMPAIGN_{name}={value} "));
-        settings.collect::<String>() + "make campaign"
+        settings.collect::<String>() + "make campaign KINDS=plain"
     }
 }
 

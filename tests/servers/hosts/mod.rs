@@ -5,8 +5,10 @@
 
 mod applications;
 mod bucket;
+mod campaign;
 mod citus;
 mod conditions;
+mod crossings;
 mod fast_failover;
 mod faults;
 mod fleet;

@@ -12,7 +12,7 @@ use crate::support::harness::pg_bin;
 use crate::support::network::address;
 
 /// The pause of a client between two rows.
-const PAUSE: Duration = Duration::from_millis(20);
+pub(super) const PAUSE: Duration = Duration::from_millis(20);
 
 /// The pause before the next `psql` is started.
 const CONNECT_PAUSE: Duration = Duration::from_millis(200);
@@ -43,10 +43,10 @@ pub(super) async fn write_by_driver(dsn: &str, limit: Duration, log: &Log) {
 }
 
 /// Writes over TLS whenever this host has a primary, so that a second primary is found, too.
-pub(super) fn write_to_host(host: usize, user: &str, password: &str, log: &Log) {
+pub(super) fn write_to_host(host: usize, user: &str, password: &str, pause: Duration, log: &Log) {
     while !log.is_over() {
-        write_in_session(host, user, password, log);
-        std::thread::sleep(CONNECT_PAUSE);
+        write_in_session(host, user, password, pause, log);
+        std::thread::sleep(CONNECT_PAUSE.max(pause));
     }
 }
 
@@ -54,7 +54,7 @@ pub fn psql(host: usize, password: &str) -> Command {
     psql_as(host, "postgres", password)
 }
 
-pub(super) fn psql_as(host: usize, user: &str, password: &str) -> Command {
+pub fn psql_as(host: usize, user: &str, password: &str) -> Command {
     let target = format!(
         "host={} user={user} dbname=postgres sslmode=require connect_timeout=2 tcp_user_timeout=3000 \
          keepalives_idle=1 keepalives_interval=1",
@@ -66,7 +66,7 @@ pub(super) fn psql_as(host: usize, user: &str, password: &str) -> Command {
 }
 
 /// Ends when the connection or a statement fails.
-fn write_in_session(host: usize, user: &str, password: &str, log: &Log) {
+fn write_in_session(host: usize, user: &str, password: &str, pause: Duration, log: &Log) {
     let mut client = psql_as(host, user, password).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     let (mut input, mut lines) = (client.stdin.take().unwrap(), BufReader::new(client.stdout.take().unwrap()).lines());
     let mut has_written = false;
@@ -81,7 +81,7 @@ fn write_in_session(host: usize, user: &str, password: &str, log: &Log) {
             has_written = true;
             log.acknowledged.lock().push(Row { id, host, sent, at: Instant::now() });
         }
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(pause);
     }
     if has_written {
         log.note_interruption();
