@@ -177,7 +177,7 @@ impl Walk<'_> {
         Ok(format!("{}\n{:?}", self.ctl(Target::Own, "show-config")?, self.on_each(server)?))
     }
 
-    /// Runs the command of the operation, and meanwhile `beside`.
+    /// Runs the command of the operation, and calls `beside` while that command runs.
     fn order_with(&self, line: &str, beside: impl FnOnce(&mut std::process::Child)) -> Result<String, Miss> {
         use std::process::Stdio;
         let (before, mut command) = (self.state()?, self.stage.pgherdctl(Target::Own));

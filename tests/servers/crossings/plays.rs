@@ -77,7 +77,7 @@ pub fn return_home(walk: &Walk<'_>) -> Result<(), String> {
 fn pause(walk: &Walk<'_>) -> Result<(), Miss> {
     walk.order("pause --wait")?;
     let settings = walk.ctl(Target::Own, "show-config")?;
-    // The cluster goes on serving meanwhile.
+    // In maintenance mode, the primary must accept a write, and the standbys must replay it.
     walk.write("CREATE TABLE paused ()")?;
     walk.expect("SELECT count(*) FROM paused", "0")?;
     walk.ctl(Target::Own, "resume --wait")?;
