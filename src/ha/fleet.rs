@@ -50,7 +50,7 @@ pub struct FleetSight<'a> {
 pub struct OwnFacts {
     /// Its programs were started, and not stopped since.
     pub is_started: bool,
-    /// That of its data.
+    /// The system identifier of this host's data directory.
     pub system_id: Option<String>,
     /// By the wall clock, which outlasts a boot: how long ago the record last had this host's generation as the
     /// latest. `None`: it has had a later one.
@@ -61,6 +61,8 @@ pub struct OwnFacts {
     pub state: Option<FleetState>,
     /// The hosts for which its invitation was made.
     pub invited: BTreeSet<String>,
+    /// This host's certificate authority is not the one in the record: a rotation is replacing it.
+    pub has_other_authority: bool,
     /// By name: the REST API of each member in its DCS.
     pub members: BTreeMap<String, String>,
 }
@@ -293,7 +295,8 @@ impl<'a> Rules<'a> {
         }
         let waiting = self.present().filter(|(_, report)| needs_invitation(report));
         let waiting: BTreeSet<String> = waiting.map(|(name, _)| name.to_owned()).collect();
-        if !waiting.is_subset(&self.sight.own.invited) {
+        // An invitation by the new authority would outlast the rotation, and the hosts that it shuts out could read it.
+        if !waiting.is_subset(&self.sight.own.invited) && !self.sight.own.has_other_authority {
             return FleetStep::Invite(waiting);
         }
         if state.is_paused() { FleetStep::Wait(WaitReason::Content) } else { self.forget() }
@@ -499,6 +502,30 @@ mod tests {
             let sight =
                 FleetSight { policy: &POLICY, name: "new", report, own, record: Ok(&record), silences: &silences };
             assert_eq!(decide(&sight), expected, "{answering}");
+        }
+    }
+
+    #[test]
+    fn only_the_authority_in_the_record_invites() {
+        let state = Some(FleetState { generation: 1, ..FleetState::default() });
+        let leader = HostReport { generation: Some(1), phase: HostPhase::Leads, ..HostReport::default() };
+        let generation = Some(Generation { number: 1, founder: "a".to_owned(), origin: DataOrigin::New });
+        let mut record = FleetRecord { generation, state: state.clone(), ..FleetRecord::default() };
+        for phase in [HostPhase::New, HostPhase::Superseded, HostPhase::Forgotten] {
+            let mut silences = Silences::default();
+            for counter in 1..3 {
+                record.hosts.insert("b".to_owned(), HostReport { counter, beat_ms: 1000, phase, ..Default::default() });
+                silences.observe(&record, &BTreeSet::new(), Duration::from_secs(1));
+            }
+            for (has_other_authority, expected) in
+                [(false, FleetStep::Invite(["b".to_owned()].into())), (true, FleetStep::Wait(WaitReason::Content))]
+            {
+                let own =
+                    &OwnFacts { is_started: true, state: state.clone(), has_other_authority, ..Default::default() };
+                let (report, silences) = (&leader, &silences);
+                let sight = FleetSight { policy: &POLICY, name: "a", report, own, record: Ok(&record), silences };
+                assert_eq!(decide(&sight), expected, "{phase:?}");
+            }
         }
     }
 

@@ -112,6 +112,13 @@ fn new_name() -> String {
     format!("{}-{}", if is_name(&host) { &host } else { "host" }, random::short_id())
 }
 
+/// The repetitions of an error differ in their durations, such as `1.5ms`.
+fn is_news(before: &str, activity: &str) -> bool {
+    let is_duration = |word: &str| word.starts_with(char::is_numeric) && word.trim_end_matches(',').ends_with('s');
+    let words = |text| str::split(text, ' ').filter(|word| !is_duration(word));
+    !activity.is_empty() && words(before).ne(words(activity))
+}
+
 struct Machine<'a> {
     args: &'a UpArgs,
     config: &'a FleetConfig,
@@ -233,9 +240,12 @@ impl Machine<'_> {
         let known = self.wal.map(|(timeline, _)| timeline).unwrap_or(Timeline(0));
         let now = seen.report.wal.map(|(timeline, end)| (if timeline.0 == 0 { known } else { timeline }, end));
         self.wal = now.or(self.wal).filter(|_| system_id.is_some());
-        self.invitation.take_if(|(.., made)| made.elapsed() > INVITATION / 2 || seen.report.phase != HostPhase::Leads);
-        let (invitation, invited) = self.invitation.clone().map(|(token, names, _)| (token, names)).unzip();
         let written = self.last.as_ref().and_then(|last| last.record.as_ref().ok()?.content.state.as_ref());
+        let has_other_authority = probe::has_other_authority(written, &self.places, &self.writer);
+        // A rotation may have replaced the authority between the decision to invite and the invitation.
+        let may_invite = seen.report.phase == HostPhase::Leads && !has_other_authority;
+        self.invitation.take_if(|(.., made)| made.elapsed() > INVITATION / 2 || !may_invite);
+        let (invitation, invited) = self.invitation.clone().map(|(token, names, _)| (token, names)).unzip();
         let complete = |state: FleetState| {
             let files = probe::secrets(&self.places, scope, &self.writer).or_else(|| Some(written?.files.clone()));
             Some(FleetState { generation: note.generation?, files: files?, ..state })
@@ -247,6 +257,7 @@ impl Machine<'_> {
             is_vouched_for: seen.is_vouched_for,
             state: seen.state.and_then(complete),
             invited: invited.unwrap_or_default(),
+            has_other_authority,
             members: seen.view.as_deref().map(apis_of).unwrap_or_default(),
         };
         let (generation, recovered, activity) = (note.generation, self.recovered.clone(), self.activity.clone());
@@ -304,7 +315,7 @@ impl Machine<'_> {
     /// Reports what this host does, and prints it if that is new.
     fn tell(&mut self, activity: &str) {
         let activity = format!("{:.MAX_ACTIVITY$}", printable::line(&activity.replace('\n', " ")));
-        if activity != self.activity && !activity.is_empty() {
+        if is_news(&self.activity, &activity) {
             say(&format!("{} {activity}", self.note.get().name));
         }
         self.reporter.set_activity(&activity);
@@ -343,5 +354,17 @@ impl Machine<'_> {
             never = self.programs.keep_running() => match never {},
             result = work => Some(result),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::is_news;
+
+    #[test]
+    fn an_error_that_only_takes_another_time_is_printed_once() {
+        let error = |time: &str, status: u16| format!("Error performing PUT in {time}, after 2 retries - {status}");
+        assert!(is_news("", &error("1.2s", 503)) && is_news(&error("1.2s", 503), &error("1.2s", 403)));
+        assert!(!is_news(&error("1.2s", 503), &error("312.5ms", 503)) && !is_news(&error("1.2s", 503), ""));
     }
 }

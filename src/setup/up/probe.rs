@@ -133,6 +133,12 @@ pub(super) fn key_of_authority(places: &Places, writer: &Writer) -> Option<Fleet
     read_secret(&places.tls().join(CA_KEY), writer).map(|text| FleetKey::of_authority(&text))
 }
 
+/// Whether this host and this state of the record have different certificate authorities.
+pub(super) fn has_other_authority(state: Option<&FleetState>, places: &Places, writer: &Writer) -> bool {
+    let keys = state.and_then(FleetState::authority_key).zip(key_of_authority(places, writer));
+    keys.is_some_and(|(recorded, own)| FleetKey::of_authority(&recorded) != own)
+}
+
 /// The services can put links into these directories, so root reads only what they could read themselves.
 fn read_secret(path: &Path, writer: &Writer) -> Option<String> {
     let flags = (OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK).bits();

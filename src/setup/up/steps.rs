@@ -21,7 +21,7 @@ use crate::setup::places::Places;
 use crate::setup::reset::{self, Belongings};
 use crate::setup::{existing, hand_over, init, join, new_address, say, written};
 use pgherd_agent::commands::cli::{HostArgs, InitArgs, JoinArgs};
-use pgherd_cluster::fleet::{DataOrigin, FleetRecord, FleetState, Generation, HostReport};
+use pgherd_cluster::fleet::{DataOrigin, FleetRecord, Generation, HostReport};
 use pgherd_cluster::operations::invitations::MAX_USES;
 use pgherd_config::backup::{BACKUP_METHOD, VIA_TIMELINE};
 use pgherd_config::etcd_servers::ServerList;
@@ -34,7 +34,6 @@ use pgherd_io::clock::{Clock as _, SystemClock};
 use pgherd_io::distribution::Software;
 use pgherd_io::failure::Failure;
 use pgherd_io::interfaces::is_own;
-use pgherd_io::record::FleetKey;
 
 /// How long pgBackRest may take to print its version.
 const ENGINE_LIMIT: Duration = Duration::from_secs(30);
@@ -164,9 +163,7 @@ impl Machine<'_> {
     async fn make_room(&mut self, record: &OpenRecord) -> Result<(), Failure> {
         self.stop_member().await?;
         let (note, member) = (self.note.get(), existing(&self.places, &self.config.scope)?);
-        let of_record = record.content.state.as_ref().and_then(FleetState::authority_key);
-        let own = probe::key_of_authority(&self.places, &self.writer);
-        let is_shut_out = of_record.zip(own).is_some_and(|(text, own)| FleetKey::of_authority(&text) != own);
+        let is_shut_out = probe::has_other_authority(record.content.state.as_ref(), &self.places, &self.writer);
         if member.is_some()
             && note.fleet == record.id
             && note.generation == Some(record.content.number())
@@ -272,9 +269,7 @@ impl Machine<'_> {
         view.leader_name().map_or(Ok(()), |name| Err(Failure::new(format!("{name} has the leader key in the DCS"))))
     }
 
-    async fn replace_key(&mut self, record: &OpenRecord) -> Result<(), Failure> {
-        // Its token names the earlier authority.
-        self.invitation = None;
+    async fn replace_key(&self, record: &OpenRecord) -> Result<(), Failure> {
         let new = probe::key_of_authority(&self.places, &self.writer);
         let new = new.ok_or_else(|| Failure::new("the key of the certificate authority cannot be read"))?;
         record.store.replace_key(&record.id, new).await.map_err(Failure::new)

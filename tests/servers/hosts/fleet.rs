@@ -165,6 +165,25 @@ fn a_rotation_shuts_a_former_machine_out_of_the_record() {
 }
 
 #[test]
+fn a_machine_with_the_old_key_gets_no_invitation_during_a_rotation() {
+    lab::run(|lab| {
+        let mut platform = Platform::create(lab, 3, "never");
+        platform.start_writing(&[0, 1, 2]).stop();
+        let authority = |lab: &lab::Lab| fs::read(lab.dir(0).join("tls/ca.pem")).unwrap();
+        let old = authority(platform.lab);
+        let mut rotation = platform.lab.ctl_command(0, &["rotate", "authority", "--yes"]).spawn().unwrap();
+        platform.lab.catch("new authority", |lab| authority(lab) != old);
+        platform.launch(&[3]);
+        assert!(rotation.wait().unwrap().success(), "{}", platform.lab.logs());
+        platform.lab.wait_for(3, "this key does not open");
+        // A member says this only to a host whose invitation it accepts, and admits that host after the rotation.
+        let is_invited = platform.lab.output(3).contains("a rotation of the authority is not complete");
+        let has_secrets = platform.lab.dir(3).join("tls/ca.pem").exists();
+        platform.lab.assert_safe(!is_invited && !has_secrets, "the old key leads to the new secrets");
+    });
+}
+
+#[test]
 fn in_maintenance_mode_the_advice_recovers_the_primary_that_is_left() {
     lab::run(|lab| {
         let mut platform = Platform::create(lab, 3, "never");
