@@ -35,13 +35,21 @@ const MAX_HOSTS: usize = 1000;
 
 /// Reads the file of a fleet, with the secrets that it names.
 pub fn read_config(path: &Path) -> Result<FleetConfig, Failure> {
-    let failed = || Failure::new(format!("{} cannot be used", path.display()));
-    let whole = std::path::absolute(path).map_err(|error| failed().because(error))?;
-    let text = files::read_small(&whole).map_err(|error| failed().because(error))?;
+    let whole = std::path::absolute(path).map_err(|error| unusable(path).because(error))?;
+    let text = files::read_small(&whole).map_err(|error| unusable(path).because(error))?;
+    parse_config(&whole, &text)
+}
+
+/// Builds the settings of a fleet from the text of the file at this absolute path, and reads the secrets that it names.
+pub fn parse_config(path: &Path, text: &str) -> Result<FleetConfig, Failure> {
     let mut secret = |FileSetting { path, .. }: &FileSetting| {
         secret_file::read(Path::new(path)).map(|secret| Some(secret.text)).map_err(|why| format!("{path} {why}"))
     };
-    FleetConfig::build(&whole.to_string_lossy(), &text, &mut secret).map_err(|error| failed().because(error))
+    FleetConfig::build(&path.to_string_lossy(), text, &mut secret).map_err(|error| unusable(path).because(error))
+}
+
+fn unusable(path: &Path) -> Failure {
+    Failure::new(format!("{} cannot be used", path.display()))
 }
 
 /// The file `fleet`.
