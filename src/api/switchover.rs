@@ -8,7 +8,7 @@ use hyper::StatusCode;
 use serde_json::{Map, Value};
 use tokio::time::Instant;
 
-use pgherd_cluster::guards::check_failover;
+use pgherd_cluster::guards::{check_failover, check_open_site};
 use pgherd_cluster::operations::refusal::{RefusalCode, RequestRefusal};
 use pgherd_cluster::{ClusterView, FailoverKey, Member, MemberName, PeerAnswer};
 use pgherd_config::{Dynamic, SynchronousMode};
@@ -98,6 +98,7 @@ fn peers_to_ask(
     if request.leader.as_ref().is_some_and(|leader| view.leader_name() != Some(leader)) {
         return Err(RefusalCode::OtherLeader.saying("leader name does not match"));
     }
+    check_open_site(view)?;
     let is_priority = synchronous_mode(dynamic) == SynchronousMode::Priority;
     let address = |member: &Member| Some((member.name.clone(), member.api_url()?.to_owned()));
     let Some(candidate) = &request.candidate else {

@@ -12,6 +12,7 @@ use crate::operations::{MAX_NAME, Operation};
 use crate::requests::FailoverKey;
 use crate::sites::refusal_of_edit;
 use crate::tags::as_boolish;
+use crate::{ClusterView, MemberReport};
 
 /// Maximum size of the dynamic configuration in bytes. This is etcd's limit for a value.
 pub const MAX_CONFIG_BYTES: usize = 3 << 19;
@@ -94,6 +95,15 @@ pub fn check_failover(request: &FailoverKey) -> Checked {
         Some(_) if !request.is_switchover() => invalid("scheduled_at needs a leader: a failover cannot be scheduled"),
         Some(_) | None => Ok(()),
     }
+}
+
+/// Refuses to change the leader of a closed site. No other member may be promoted there either, and the request would
+/// stay in the DCS until the site opens.
+pub fn check_open_site(view: &ClusterView) -> Result<(), String> {
+    let Some(report) = view.leader_member().and_then(|leader| MemberReport::of(&leader.data).sites) else {
+        return Ok(());
+    };
+    report.closed.map_or(Ok(()), |closed| Err(closed.text(&report.here, &report.other)))
 }
 
 /// Guards the key `operations`. [`Operations::accept`](crate::Operations::accept) then checks the client's role.

@@ -3,6 +3,7 @@ use serde_json::json;
 use super::*;
 use crate::fake::{FakeNode, RecordedCall, lead, object, view};
 use pgherd_cluster::SyncState;
+use pgherd_cluster::builder::ClusterBuilder;
 
 const NOW_MS: i64 = 1_795_132_800_000;
 
@@ -158,4 +159,17 @@ async fn a_switchover_to_a_site_needs_a_member_there() {
     synchronous.view.lock().as_mut().unwrap().sync.voters = vec!["pg3".into()];
     let answer = ask(&synchronous, HandoverKind::Switchover, json!({"leader": "pg1", "site": "dc2"})).await;
     assert_eq!(answer, impossible("can not find sync_standby"));
+}
+
+#[test]
+fn a_closed_site_takes_no_request_for_another_leader() {
+    let request = FailoverKey { candidate: Some("b".into()), ..FailoverKey::default() };
+    for closed in [None, Some("unconfirmed"), Some("lacks_wal")] {
+        let report = json!({"here": "west", "other": "east", "closed": closed});
+        let view = ClusterBuilder::new(&["a", "b"]).leader("a").member_field("a", "sites", report).build();
+        for kind in [HandoverKind::Switchover, HandoverKind::Failover] {
+            let peers = peers_to_ask(kind, &request, &view, &Dynamic::default());
+            assert_eq!(peers.is_err(), closed.is_some(), "{kind:?}, {closed:?}");
+        }
+    }
 }

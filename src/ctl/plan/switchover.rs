@@ -11,7 +11,8 @@ use crate::args::features::Completion;
 use pgherd_answers::exit::Exit;
 use pgherd_answers::view::ClusterTiming;
 pub(crate) use pgherd_api::requests::HandoverKind;
-use pgherd_cluster::{ClusterView, FailoverKey, Member, MemberName, MemberReport, Version};
+use pgherd_cluster::guards::check_open_site;
+use pgherd_cluster::{ClusterView, FailoverKey, Member, MemberName, Version};
 use pgherd_config::difflib;
 
 use super::schedule::Schedule;
@@ -145,6 +146,7 @@ pub(crate) fn plan(
         // A wrong option is refused before the first question.
         input.parse_schedule(text)?;
     }
+    check_open_site(input.view).map_err(|why| Refusal::new(why).advise("pgherdctl runbook data-centre-returns"))?;
     let leader = match kind {
         HandoverKind::Switchover => Some(select_leader(input, asked, answers)?),
         HandoverKind::Failover => input.leader().map(str::to_owned),
@@ -178,13 +180,6 @@ fn select_leader(
         let refusal = Refusal::new("This cluster has no leader");
         return Err(refusal.advise("to promote a member nevertheless, use failover with --candidate").into());
     };
-    // The leader of a closed site has no primary that it could hand over, so the request would wait in the DCS.
-    if let Some(report) = input.view.leader_member().and_then(|leader| MemberReport::of(&leader.data).sites)
-        && let Some(closed) = report.closed
-    {
-        let refusal = Refusal::new(closed.text(&report.here, &report.other));
-        return Err(refusal.advise("pgherdctl runbook data-centre-returns").into());
-    }
     let named = match &asked.leader {
         Some(name) => name.as_str(),
         // There is only one leader, and the last question names it.
@@ -498,12 +493,15 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_site_takes_no_request_for_a_switchover() {
+    fn a_closed_site_takes_no_request_for_another_leader() {
         let mut view = cluster(Some("pg1"), &["pg1", "pg2"]);
         let report = serde_json::json!({"here": "west", "other": "east", "closed": "unconfirmed"});
         view.members[0].data.insert("sites".to_owned(), report);
-        let refusal = Case::of(view).refusal(HandoverKind::Switchover, &HandoverOptions::default(), &[]);
-        assert!(refusal.reason.starts_with("site west is closed"), "{}", refusal.reason);
+        let asked = HandoverOptions { candidate: Some("pg2".to_owned()), ..HandoverOptions::default() };
+        for kind in [HandoverKind::Switchover, HandoverKind::Failover] {
+            let refusal = Case::of(view.clone()).refusal(kind, &asked, &[]);
+            assert!(refusal.reason.starts_with("site west is closed"), "{}", refusal.reason);
+        }
     }
 
     #[test]
