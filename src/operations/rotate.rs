@@ -50,6 +50,11 @@ pub trait RotationHost: Send + Sync {
     /// Asks all hosts, also those that the cluster only expects. Fails if it is not known which these are.
     async fn look(&self) -> Result<Vec<RotatingHost>, String>;
 
+    /// The other site, if that has become the writer.
+    fn other_writer(&self) -> Option<String> {
+        None
+    }
+
     /// Makes new secrets for these hosts, and stages them on this one.
     async fn begin(&self, hosts: &[String]) -> Result<StagedAuthority, String>;
 
@@ -143,6 +148,16 @@ impl<'a> AuthorityRotation<'a> {
             false => Shortfall::failed("no certificate and no password was changed"),
         };
         shortfall.because(why).next(format!("repeat it: {}", self.command()))
+    }
+
+    /// What it means that the hosts cannot be asked. After a takeover, the new writer may have completed the rotation.
+    fn without_hosts(&self, notes: &RotationNotes, why: &str) -> Shortfall {
+        match self.host.other_writer() {
+            Some(site) => Shortfall::unknown("it is not known here whether old files still open the cluster")
+                .because(format!("site {site} has become the writer"))
+                .next(format!("unless that is done, repeat it in site {site}: {}", self.command())),
+            None => self.shortfall(notes, &[], why.to_owned()).after(SETTLE_LIMIT),
+        }
     }
 
     /// The command that gives this order again.
@@ -257,7 +272,7 @@ impl Procedure for AuthorityRotation<'_> {
     fn next(&self, at: &Position<Self>, hosts: &Hosts) -> Next<RotationPhase> {
         match hosts {
             Ok(hosts) => self.choose(&at.notes, hosts),
-            Err(why) => Next::Wait(self.shortfall(&at.notes, &[], why.clone()).after(SETTLE_LIMIT)),
+            Err(why) => Next::Wait(self.without_hosts(&at.notes, why)),
         }
     }
 
@@ -312,7 +327,7 @@ impl Procedure for AuthorityRotation<'_> {
     }
 
     fn postcondition(&self, at: &Position<Self>, hosts: &Hosts) -> Result<String, Shortfall> {
-        let hosts = hosts.as_ref().map_err(|why| self.shortfall(&at.notes, &[], why.clone()))?;
+        let hosts = hosts.as_ref().map_err(|why| self.without_hosts(&at.notes, why).after(Duration::ZERO))?;
         match self.choose(&at.notes, hosts) {
             Next::Conclude => {
                 let names = hosts.iter().map(|host| host.name.as_str()).collect::<Vec<_>>().join(", ");

@@ -272,6 +272,11 @@ impl RotationHost for RotationDriver {
         Ok(hosts.into_iter().map(|(host, _)| host).collect())
     }
 
+    fn other_writer(&self) -> Option<String> {
+        let record = self.shared.read(|state| state.settings.sites.clone())?;
+        (!record.writes()).then_some(record.other.name)
+    }
+
     async fn begin(&self, hosts: &[String]) -> Result<StagedAuthority, String> {
         let ((own, _), scope, hosts) = (self.own.read().await?, self.files.local().scope.clone(), hosts.to_vec());
         let new = blocking(move || {

@@ -50,7 +50,11 @@ pub(super) fn find(facts: &Facts<'_>, found: &mut Found) {
     }
     if facts.healths().any(|(_, health)| health.is_rotating) {
         let text = "`rotate authority` is not complete: old files still open the cluster, and no host can join";
-        found.raise(ROTATION_UNFINISHED, text).next(facts.target().ctl("rotate authority", &[]));
+        let again = facts.target().ctl("rotate authority", &[]);
+        found.raise(ROTATION_UNFINISHED, text).next(match facts.view.site_report() {
+            Some(report) if report.writer != report.here => again.lead(format!("in site {}", report.writer)),
+            Some(_) | None => again,
+        });
     }
     // The members usually have the same token as this program.
     if let Some(end) = facts.store.and_then(|store| store.ok()?.token_expires_at) {

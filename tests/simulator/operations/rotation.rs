@@ -32,13 +32,24 @@ pub(super) struct HostFiles {
     revoked_at: Option<String>,
     silent: Option<usize>,
     forgotten: Option<usize>,
+    /// Another site has taken over.
+    is_deposed: bool,
 }
 
 impl Default for HostFiles {
     fn default() -> Self {
         let report = HostReport { issuer: FIRST.to_owned(), trusts: FIRST.to_owned(), ..HostReport::default() };
         let (reports, known) = ([(); 4].map(|()| report.clone()), [(); 4].map(|()| vec![FIRST.to_owned()]));
-        Self { reports, known, made: 0, passwords: Vec::new(), revoked_at: None, silent: None, forgotten: None }
+        Self {
+            reports,
+            known,
+            made: 0,
+            passwords: Vec::new(),
+            revoked_at: None,
+            silent: None,
+            forgotten: None,
+            is_deposed: false,
+        }
     }
 }
 
@@ -93,6 +104,9 @@ impl ModelHost {
 #[async_trait]
 impl RotationHost for ModelHost {
     async fn look(&self) -> Result<Vec<RotatingHost>, String> {
+        if self.other_writer().is_some() {
+            return Err("only the writer can set passwords".to_owned());
+        }
         let view = self.cluster().await.ok_or("the DCS does not answer")?;
         let leader = view.leader_name().ok_or("the cluster has no leader")?.to_string();
         let present: Vec<_> = self.world.lock().files.present().map(|(index, it)| (index, it.clone())).collect();
@@ -115,6 +129,10 @@ impl RotationHost for ModelHost {
             }
         };
         Ok(present.into_iter().map(host).collect())
+    }
+
+    fn other_writer(&self) -> Option<String> {
+        self.world.lock().files.is_deposed.then(|| "west".to_owned())
     }
 
     async fn begin(&self, hosts: &[String]) -> Result<StagedAuthority, String> {
@@ -209,4 +227,22 @@ async fn lose_a_host(phase: &serde_json::Value, is_arbiter: bool, is_forgotten: 
         return Ok(());
     }
     Err(stage.sim.failure(format!("{state:?}: {text}; {:?}", stage.world.lock().files.reports)))
+}
+
+#[test]
+fn a_rotation_ends_when_another_site_has_taken_over() {
+    let depose = async |phase: serde_json::Value| {
+        let mut stage = Stage::new().await?;
+        let id = stage.give(&order(&stage), OrderTerms::default()).await?.unwrap();
+        stage.until("the phase", |stage| super::phase(stage, &id) == phase).await?;
+        stage.world.lock().files.is_deposed = true;
+        stage.run_for(Duration::from_secs(20)).await?;
+        let advice = stage.run(&id).outcome.and_then(|outcome| outcome.next);
+        assert!(advice.is_some_and(|it| it.contains("in site west")), "{phase}: {:?}", stage.run(&id));
+        Ok(())
+    };
+    for (phase, _) in crate::seeds::in_paused_time(super::table::phases("rotate")).unwrap().1 {
+        let ended: SimResult = crate::seeds::in_paused_time(depose(phase));
+        ended.unwrap();
+    }
 }
