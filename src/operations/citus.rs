@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use super::procedure::{Next, PhaseFacts, Position, Procedure, Shortfall};
-use super::record::RunRecord;
+use super::record::{RunOrigin, RunRecord};
 use pgherd_cluster::citus::shards::{DatabaseShards, MoveJob, MoveOrder};
 use pgherd_cluster::citus::{is_released, is_removed};
 use pgherd_cluster::{ClusterView, Member, MemberName};
@@ -167,6 +167,7 @@ pub(super) struct ShardMove<'a> {
     pub(super) host: &'a dyn ShardHost,
     pub(super) order: &'a MoveOrder,
     pub(super) cluster: String,
+    pub(super) origin: RunOrigin,
 }
 
 /// Repeats an attempt until it succeeds, the limit is over, or the run is cancelled.
@@ -264,7 +265,7 @@ impl ShardMove<'_> {
     /// and hold its locks.
     async fn follow(&self, database: &str, id: i64, record: &RunRecord) -> Result<JobEnd, String> {
         let (began, mut first, mut told) = (Instant::now(), None, None);
-        let (mut searched, mut lost) = (began, Vec::new());
+        let (mut searched, mut lost, mut doubt) = (began, Vec::new(), None);
         loop {
             let job = persist(COORDINATOR_LIMIT, record, || self.host.job(database, Some(id))).await?;
             let job = job.ok_or_else(|| format!("job {id} is no longer known to the coordinator"))?;
@@ -277,7 +278,9 @@ impl ShardMove<'_> {
                 return Err(format!("job {id} in database {database} has ended as `{}`{why}", job.state));
             }
             if searched.elapsed() >= STALL_INTERVAL {
-                let before = std::mem::replace(&mut lost, self.host.lost_slots(database).await.unwrap_or_default());
+                let found = self.host.lost_slots(database).await;
+                doubt = found.as_ref().err().map(|why| format!("; it is not known whether the move can go on: {why}"));
+                let before = std::mem::replace(&mut lost, found.unwrap_or_default());
                 searched = Instant::now();
                 // The groups answer one after the other, so one search can meet the regular end of a move.
                 if lost.iter().any(|slot| before.contains(slot)) {
@@ -288,8 +291,9 @@ impl ShardMove<'_> {
                     return Ok(JobEnd { moved: job.moved, has_stalled: true });
                 }
             }
-            let text = format!("{database}: {}", progress(&job, *first.get_or_insert(job.moved), began.elapsed()));
-            let stage = Some(((job.moved * PROGRESS_STEPS).checked_div(job.shards), job.error));
+            let progress = progress(&job, *first.get_or_insert(job.moved), began.elapsed());
+            let text = format!("{database}: {progress}{}", doubt.as_deref().unwrap_or_default());
+            let stage = Some(((job.moved * PROGRESS_STEPS).checked_div(job.shards), job.error, doubt.is_some()));
             if stage != told {
                 told = stage;
                 record.step(&text);
@@ -452,7 +456,11 @@ impl Procedure for ShardMove<'_> {
             let unknown = Shortfall::unknown("it is not known where the shards are; a job of Citus goes on by itself");
             unknown.because(why.clone()).next(&again).after(COORDINATOR_LIMIT)
         })?;
-        let moved = format!("shards moved: {}", at.notes.shards);
+        let moved = match self.origin {
+            RunOrigin::Ordered | RunOrigin::Local => format!("shards moved: {}", at.notes.shards),
+            // Jobs go on and end while no agent follows them.
+            RunOrigin::Resumed | RunOrigin::Inherited => "the number of moved shards is not known".to_owned(),
+        };
         let running = seen.databases.iter().find_map(|database| database.job.as_ref());
         let running =
             running.map(|job| format!("; job {} of Citus is still {}", job.id, job.state)).unwrap_or_default();

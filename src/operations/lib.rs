@@ -84,7 +84,12 @@ async fn carry_out(order: &Order, host: &dyn OperationHost, record: &RunRecord) 
         }
         Order::MoveShards(order) => match host.shards() {
             Some(shards) => {
-                run(citus::ShardMove { host: shards, order, cluster: host.member().scope }, record, leads).await
+                run(
+                    citus::ShardMove { host: shards, order, cluster: host.member().scope, origin: record.origin },
+                    record,
+                    leads,
+                )
+                .await
             }
             None => no_groups(),
         },

@@ -5,7 +5,7 @@ use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use super::*;
-use crate::record::{RunOrigin, RunStore};
+use crate::record::RunStore;
 use crate::runner;
 use pgherd_cluster::citus::shards::GroupShards;
 use pgherd_cluster::citus::{RELEASED, REMOVED};
@@ -40,6 +40,8 @@ struct World {
     /// The numbers of the calls that fail.
     outage: std::ops::Range<u32>,
     calls: u32,
+    /// Another agent has begun the run.
+    is_resumed: bool,
 }
 
 struct FakeCoordinator(Mutex<World>);
@@ -153,12 +155,13 @@ impl ShardHost for FakeCoordinator {
 
 /// `cancel_after`: when an operator cancels the run.
 async fn carry_out(drain: Option<u32>, world: World, cancel_after: Option<Duration>) -> (RunOutcome, World) {
+    let origin = if world.is_resumed { RunOrigin::Resumed } else { RunOrigin::Ordered };
     let (host, order) = (FakeCoordinator(Mutex::new(world)), MoveOrder { drain, block_writes: false });
     let dcs = MemoryStore::new().handle("demo", None);
     let store = RunStore { dcs, clock: Arc::new(SystemClock), stop: CancellationToken::new() };
     let run = Run::new("1".into(), &Order::MoveShards(order.clone()), &OrderTerms::default(), 0);
-    let record = RunRecord::new(store, run, RunOrigin::Ordered, false);
-    let mut procedure = ShardMove { host: &host, order: &order, cluster: "demo".into() };
+    let record = RunRecord::new(store, run, origin, false);
+    let mut procedure = ShardMove { host: &host, order: &order, cluster: "demo".into(), origin };
     let cancel = async {
         if let Some(time) = cancel_after {
             sleep(time).await;
@@ -179,6 +182,8 @@ async fn a_run_is_done_only_if_its_state_is_seen() {
     let cases = [
         (None, usual(), RunResult::Done, "balanced; shards moved: 3"),
         (None, World { shards: 0, ..usual() }, RunResult::Done, "shards moved: 0"),
+        (None, World { shards: 0, is_resumed: true, ..usual() }, RunResult::Done, "moved shards is not known"),
+        (Some(2), World { shards: 0, is_resumed: true, ..usual() }, RunResult::Done, "moved shards is not known"),
         (None, World { job: running(), ..usual() }, RunResult::Done, "shards moved: 3"),
         (None, World { job_ends_as: Some("failed"), ..usual() }, RunResult::Failed, "has ended as `failed`"),
         (None, World { outage: 6..u32::MAX, ..usual() }, RunResult::Unknown, "not known where the shards are"),
