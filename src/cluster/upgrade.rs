@@ -42,6 +42,10 @@ pub struct UpgradeRecord {
     /// An operator has ordered the cluster back to the old data, which this member has.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub back_to: Option<MemberName>,
+    /// That order is for a [stranded](Self::stranded) upgrade. It is void if the new data have led after all: the
+    /// replicas then give their old data up, and the operator has not seen what the way back loses.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_back_from_stranded: bool,
     /// What the leader has yet to do with the new data, whichever member that is.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub later: Option<LaterWork>,
@@ -64,7 +68,18 @@ impl UpgradeRecord {
     /// The record of an upgrade that is prepared.
     pub fn new(from_id: SystemId, to_id: SystemId, version: u32) -> Self {
         let (keepers, prepared_ms, old_end, subscriptions) = (None, None, None, Vec::new());
-        Self { from_id, to_id, version, keepers, prepared_ms, old_end, subscriptions, back_to: None, later: None }
+        Self {
+            from_id,
+            to_id,
+            version,
+            keepers,
+            prepared_ms,
+            old_end,
+            subscriptions,
+            back_to: None,
+            is_back_from_stranded: false,
+            later: None,
+        }
     }
 
     /// Whether a replica may still keep the old data. `upgrade --finish` empties the list.

@@ -123,10 +123,24 @@ impl<'a, P: WayBackPorts> VersionReturn<'a, P> {
         state(view) == state(&self.plan.before)
     }
 
+    fn was_stranded(&self) -> bool {
+        UpgradeRecord::stranded(&self.plan.before).is_some()
+    }
+
+    /// Whether the leader of a stranded upgrade has returned, and completed the upgrade before the order arrived.
+    fn is_overtaken(&self, view: &ClusterView) -> bool {
+        self.was_stranded() && view.system_id().as_ref() == Some(&self.plan.upgrade.to_id)
+    }
+
     fn ordering(&self, mut document: Map<String, Value>) -> Map<String, Value> {
         let WayBackPlan { upgrade, home, .. } = self.plan;
         let later = document.get(UPGRADE).and_then(|stored| UpgradeRecord::deserialize(stored).ok()?.later);
-        let record = UpgradeRecord { back_to: Some(home.clone()), later, ..upgrade.clone() };
+        let record = UpgradeRecord {
+            back_to: Some(home.clone()),
+            is_back_from_stranded: self.was_stranded(),
+            later,
+            ..upgrade.clone()
+        };
         document.insert(UPGRADE.to_owned(), json!(record));
         if !upgrade.subscriptions.is_empty() {
             // The old data cannot be changed before they lead, and then their subscriptions would go on at once.
@@ -154,7 +168,7 @@ impl<P: WayBackPorts> Procedure for VersionReturn<'_, P> {
         let wait = || self.postcondition(at, seen).err().map_or(Next::Conclude, Next::Wait);
         let Ok(WayBackSeen { view, .. }) = seen else { return wait() };
         // If `pg_upgrade` is still running and fails, the same member leads with the old version again.
-        let awaits_failover = UpgradeRecord::stranded(&self.plan.before).is_some() && view.is_unlocked();
+        let awaits_failover = self.was_stranded() && view.is_unlocked() && !self.is_overtaken(view);
         match at.last.map(|(phase, _)| phase) {
             None if !self.plan.is_ordered && self.is_as_before(view) => Next::Do(WayBackPhase::Order),
             Some(WayBackPhase::Order) if awaits_failover => Next::Do(WayBackPhase::FailOver),
@@ -200,6 +214,10 @@ impl<P: WayBackPorts> Procedure for VersionReturn<'_, P> {
                 let names = Vec::from_iter(behind.iter().map(MemberName::as_str)).join(", ");
                 Shortfall::partly(format!("the old version leads, but these members do not follow it: {names}"))
                     .with_progress(*is_copying)
+            }
+            Ok(WayBackSeen { view, .. }) if self.is_overtaken(view) => {
+                let failed = Shortfall::failed("the new version has begun to accept writes, so nothing was taken back");
+                return Err(failed.next(format!("to go back all the same: pgherdctl upgrade {cluster} --back")));
             }
             Ok(WayBackSeen { view, .. }) if UpgradeRecord::of(view).is_none_or(|it| it.back_to.is_none()) => {
                 Shortfall::failed("the way back is not ordered, or a failover has ended it")

@@ -717,10 +717,7 @@ impl Postgres for Server {
         let upgrade = self.inner.installation.config().upgrade.clone();
         let upgrade = upgrade.ok_or_else(|| PgError::Refused("no upgrade is known".to_owned()))?;
         let (data_dir, keep) = self.inner.prepare_removal().await?;
-        // Most data need no new password, so a failure does not end the way back.
-        if let Err(error) = major_upgrade::renew_old_passwords(&self.inner.installation, &upgrade.from_id).await {
-            tracing::warn!("the data from before the upgrade keep the passwords that they have: {error}");
-        }
+        major_upgrade::renew_old_passwords(&self.inner.installation, &upgrade.from_id).await?;
         blocking(move || major_upgrade::put_back_old_data(&data_dir, &upgrade.from_id, keep)).await
     }
 

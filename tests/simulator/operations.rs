@@ -20,6 +20,7 @@ mod replicated;
 mod rotation;
 mod shards;
 mod stage;
+mod stranded;
 mod table;
 mod way_back;
 

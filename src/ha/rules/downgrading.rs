@@ -31,6 +31,12 @@ const ACTION: &str = "return to the old version";
 pub(crate) fn downgrading(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
     let Some(upgrade) = cx.settings().upgrade.as_ref().filter(|_| !cx.is_paused()) else { return PASS };
     let Some(home) = &upgrade.back_to else { return PASS };
+    if upgrade.is_back_from_stranded && view.system_id().as_ref() == Some(&upgrade.to_id) {
+        if cx.has_lock() {
+            return give_up(cx, view, upgrade, "it has accepted writes before the way back was ordered");
+        }
+        return PASS;
+    }
     let own = cx.instance().system_id.as_ref();
     let has_new = own == Some(&upgrade.to_id);
     if has_new {
@@ -43,7 +49,7 @@ pub(crate) fn downgrading(cx: &mut Context<'_>, view: &ClusterView) -> RuleResul
         return PASS;
     }
     if has_new && view.is_unlocked() && is_requested_candidate(cx) {
-        return give_up(cx, view, upgrade);
+        return give_up(cx, view, upgrade, "a manual failover names this member");
     }
     if home != cx.me() || cx.other_leader().is_some() {
         return Flow::end(Reason::AwaitingOldVersion { member: home.to_string() });
@@ -84,11 +90,12 @@ fn stop_leading(cx: &mut Context<'_>) -> RuleResult {
     Flow::end(Reason::InProgress { action: ACTION.into() })
 }
 
-/// The member with the old data does not come: a manual failover continues with the new ones.
-fn give_up(cx: &mut Context<'_>, view: &ClusterView, upgrade: &UpgradeRecord) -> RuleResult {
-    cx.warn("the cluster continues with the new version, because a manual failover names this member");
+/// Removes the order, so that the cluster continues with the new data.
+fn give_up(cx: &mut Context<'_>, view: &ClusterView, upgrade: &UpgradeRecord, why: &str) -> RuleResult {
+    cx.warn(format!("the cluster continues with the new version, because {why}"));
     let mut document = view.config_document().cloned().unwrap_or_default();
-    document.insert(UPGRADE.to_owned(), json!(UpgradeRecord { back_to: None, ..upgrade.clone() }));
+    let record = UpgradeRecord { back_to: None, is_back_from_stranded: false, ..upgrade.clone() };
+    document.insert(UPGRADE.to_owned(), json!(record));
     cx.step(Step::WriteConfig(document));
     cx.wake_within(1);
     Flow::end(Line::KeepingNewVersion)

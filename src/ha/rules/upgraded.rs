@@ -57,9 +57,9 @@ pub(super) fn is_ahead(cx: &Context<'_>, view: &ClusterView) -> bool {
 /// A replica that is the way back copies all data and keeps the old ones. The others use their own files.
 fn action(cx: &Context<'_>, view: &ClusterView, upgrade: &UpgradeRecord) -> &'static str {
     let is_keeper = upgrade.keepers.as_ref().map_or(view.last_replica() == Some(cx.me()), |it| it.contains(cx.me()));
-    match upgrade.back_to {
-        Some(_) => "copying the data of the old version",
-        None if is_keeper => Task::COPY_UPGRADE,
-        None => Task::FOLLOW_UPGRADE,
+    match is_ahead(cx, view) {
+        true => "copying the data of the old version",
+        false if is_keeper => Task::COPY_UPGRADE,
+        false => Task::FOLLOW_UPGRADE,
     }
 }

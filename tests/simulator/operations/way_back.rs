@@ -13,11 +13,16 @@ impl ModelClient {
     pub(super) async fn way_back_plan(&self) -> WayBackPlan {
         let before = self.view().await;
         let upgrade = UpgradeRecord::of(&before).unwrap();
-        let keeper = self.servers.state().old_data.iter().position(Option::is_some);
-        let home = upgrade.back_to.clone().unwrap_or_else(|| self.servers.names[keeper.unwrap()].clone());
+        let is_stranded = UpgradeRecord::stranded(&before).is_some();
+        let ordered = upgrade.back_to.clone().filter(|_| !is_stranded);
+        let keeper = match is_stranded {
+            true => self.servers.names.iter().position(|name| before.sync.leader.as_ref() != Some(name)),
+            false => self.servers.state().old_data.iter().position(Option::is_some),
+        };
+        let home = ordered.clone().unwrap_or_else(|| self.servers.names[keeper.unwrap()].clone());
         // The order allows the members to set their data aside.
         self.servers.state().reinit_requested.fill(true);
-        WayBackPlan { cluster: "sim".to_owned(), is_ordered: upgrade.back_to.is_some(), before, upgrade, home }
+        WayBackPlan { cluster: "sim".to_owned(), is_ordered: ordered.is_some(), before, upgrade, home }
     }
 }
 

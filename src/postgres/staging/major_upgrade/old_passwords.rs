@@ -2,6 +2,7 @@
 //!
 //! After a rotation, the old passwords would lock the agents out, and let in a host that was shut out since.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
@@ -25,6 +26,8 @@ const NEEDED: [&str; 3] = ["max_wal_senders", "max_replication_slots", "track_co
 
 /// Starts the data of this system as an isolated standby. Only if they have other passwords than the configuration,
 /// it promotes them and sets those. Can be repeated after an interruption.
+///
+/// Fails if the data could not lead: their programs are missing, or they keep passwords that are seen to be outdated.
 pub(crate) async fn renew(installation: &Installation, id: &SystemId) -> Result<(), PgError> {
     let (data_dir, config, id) = (installation.data_dir(), installation.config(), id.clone());
     let find = move || {
@@ -40,10 +43,12 @@ pub(crate) async fn renew(installation: &Installation, id: &SystemId) -> Result<
     let needed = NEEDED.into_iter().filter_map(|name| Some(format!("{name}={}", config.parameters.get(name)?)));
     let settings = Vec::from_iter(needed.chain(["hot_standby=on", "restore_command="].map(str::to_owned)));
     let settings = Vec::from_iter(settings.iter().map(String::as_str));
+    let are_outdated = AtomicBool::new(false);
     let adapt = async |session: PgSession| {
         if !present_passwords::are_outdated(&config, &session).await? {
             return Ok(());
         }
+        are_outdated.store(true, Ordering::Relaxed);
         tracing::info!("the data from before the upgrade get the present passwords");
         let promote = format!("SELECT pg_promote(true, {}) WHERE pg_is_in_recovery()", LIMIT.as_secs());
         session.batch_execute(&promote).await.map_err(|error| PgError::Query(describe(&error)))?;
@@ -57,5 +62,12 @@ pub(crate) async fn renew(installation: &Installation, id: &SystemId) -> Result<
         shared_tablespaces::allow_new(&old)
     };
     blocking(clean_up).await?;
-    outcome.map_err(|_| PgError::Refused(format!("their server has not answered within {LIMIT:?}")))?
+    let late = |_| Err(PgError::Refused(format!("their server has not answered within {LIMIT:?}")));
+    let Err(error) = outcome.unwrap_or_else(late) else { return Ok(()) };
+    if are_outdated.into_inner() {
+        return Err(PgError::Refused(format!("the data from before the upgrade take no new passwords: {error}")));
+    }
+    // Most data need no new password, and the member's own settings may start a server that fails in isolation.
+    tracing::warn!("it is not known whether the data from before the upgrade have the present passwords: {error}");
+    Ok(())
 }
