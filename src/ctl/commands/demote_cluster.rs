@@ -190,6 +190,7 @@ async fn change(
     if !session.is_confirmed(is_forced) {
         confirm(&session, direction, &format!("Turn cluster {cluster} into {}?", direction.result)).await?;
     }
+    let has_source = ["host", "port"].iter().any(|name| section.get(name).is_some());
     let patch = patch(section);
     if session.dry_run(std::slice::from_ref(&leader), &patch)? {
         return Ok(Exit::Done);
@@ -198,6 +199,13 @@ async fn change(
     let after = wait(&session, &view, &leader, direction).await?;
     session.result(&with_timestamp(&session, &format!("cluster is successfully {}", direction.done)))?;
     session.show_members(&after)?;
+    // A wait would prolong the time without a writer when two clusters exchange their roles.
+    if has_source && after.leader_member().is_none_or(|it| it.replication_state() != Some("streaming")) {
+        session.warn(&format!(
+            "the standby leader is not seen to stream yet. If that lasts, the address may be wrong; unless another \
+             cluster has taken over, this takes the demotion back: pgherdctl promote-cluster {cluster}"
+        ))?;
+    }
     Ok(Exit::Done)
 }
 
