@@ -5,69 +5,60 @@ use std::fmt::Write as _;
 
 use pgherd_cluster::operations::order::Order;
 
-/// A row of the table.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "`command` names each")]
-pub enum Operation {
-    Pause,
-    Switchover,
-    Roll,
-    Backup,
-    Verify,
-    Expire,
-    Drill,
-    Recover,
-    Restore,
-    Rehearse,
-    Upgrade,
-    UpgradeBack,
-    RotatePassword,
-    RotateAuthority,
-    MoveShards,
-    CreateLink,
-    RefreshLink,
-    RepairLink,
-    CutOver,
-    AdoptSite,
-    SwitchSite,
-    TakeOver,
-    Forget,
-    Leave,
-    LeaveSite,
-    ForgetSite,
+macro_rules! rows {
+    ($($name:ident: $command:literal,)*) => {
+        /// A row of the table.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum Operation {
+            $(#[doc = $command] $name,)*
+        }
+
+        impl Operation {
+            /// In an order in which one cluster can go through all of them.
+            pub const ALL: [Self; [$($command),*].len()] = [$(Self::$name),*];
+
+            /// The command of `pgherdctl`.
+            pub fn command(self) -> &'static str {
+                match self {
+                    $(Self::$name => $command,)*
+                }
+            }
+        }
+    };
+}
+
+rows! {
+    Pause: "pause",
+    Switchover: "switchover",
+    Roll: "roll",
+    Backup: "backup create",
+    Verify: "backup verify",
+    Expire: "backup expire",
+    Drill: "backup drill",
+    Recover: "recover",
+    Restore: "restore",
+    Rehearse: "upgrade --rehearse",
+    Upgrade: "upgrade",
+    UpgradeBack: "upgrade --back",
+    RotatePassword: "rotate",
+    RotateAuthority: "rotate authority",
+    MoveShards: "group rebalance",
+    CreateLink: "link create",
+    RefreshLink: "link refresh",
+    RepairLink: "link repair",
+    CutOver: "link cutover",
+    Demote: "demote-cluster",
+    AdoptSite: "invite --standby",
+    SwitchSite: "switchover --site",
+    TakeOver: "failover --site",
+    Forget: "forget",
+    Leave: "leave",
+    Promote: "promote-cluster",
+    LeaveSite: "leave --site",
+    ForgetSite: "forget --site",
 }
 
 impl Operation {
-    /// In an order in which one cluster can go through all of them.
-    pub const ALL: [Self; 26] = [
-        Self::Pause,
-        Self::Switchover,
-        Self::Roll,
-        Self::Backup,
-        Self::Verify,
-        Self::Expire,
-        Self::Drill,
-        Self::Recover,
-        Self::Restore,
-        Self::Rehearse,
-        Self::Upgrade,
-        Self::UpgradeBack,
-        Self::RotatePassword,
-        Self::RotateAuthority,
-        Self::MoveShards,
-        Self::CreateLink,
-        Self::RefreshLink,
-        Self::RepairLink,
-        Self::CutOver,
-        Self::AdoptSite,
-        Self::SwitchSite,
-        Self::TakeOver,
-        Self::Forget,
-        Self::Leave,
-        Self::LeaveSite,
-        Self::ForgetSite,
-    ];
-
     /// The row of an order. A new order does not compile until it has one.
     pub fn of(order: &Order) -> Self {
         match order {
@@ -95,38 +86,6 @@ impl Operation {
             Order::RefreshLink { .. } => Self::RefreshLink,
             Order::CutOver { .. } => Self::CutOver,
             Order::RepairLink { .. } => Self::RepairLink,
-        }
-    }
-
-    /// The command of `pgherdctl`.
-    pub fn command(self) -> &'static str {
-        match self {
-            Self::Pause => "pause",
-            Self::Switchover => "switchover",
-            Self::Roll => "roll",
-            Self::Backup => "backup create",
-            Self::Verify => "backup verify",
-            Self::Expire => "backup expire",
-            Self::Drill => "backup drill",
-            Self::Recover => "recover",
-            Self::Restore => "restore",
-            Self::Rehearse => "upgrade --rehearse",
-            Self::Upgrade => "upgrade",
-            Self::UpgradeBack => "upgrade --back",
-            Self::RotatePassword => "rotate",
-            Self::RotateAuthority => "rotate authority",
-            Self::MoveShards => "group rebalance",
-            Self::CreateLink => "link create",
-            Self::RefreshLink => "link refresh",
-            Self::RepairLink => "link repair",
-            Self::CutOver => "link cutover",
-            Self::AdoptSite => "invite --standby",
-            Self::SwitchSite => "switchover --site",
-            Self::TakeOver => "failover --site",
-            Self::Forget => "forget",
-            Self::Leave => "leave",
-            Self::LeaveSite => "leave --site",
-            Self::ForgetSite => "forget --site",
         }
     }
 }
@@ -251,6 +210,16 @@ pub fn cell(operation: Operation, kind: ClusterKind) -> Cell {
             Citus => NO_LINK,
             Plain | Mixed | WritingSite | Fleet | Linked | Kubernetes => Cell::Works,
         },
+        O::Demote => match kind {
+            WritingSite | StandbySite => SITES_SWITCH,
+            StandbyCluster => FOLLOWS_ALREADY,
+            Plain | Mixed | Fleet | Citus | Linked | Kubernetes => Cell::Works,
+        },
+        O::Promote => match kind {
+            WritingSite | StandbySite => SITES_SWITCH,
+            StandbyCluster => Cell::Works,
+            Plain | Mixed | Fleet | Citus | Linked | Kubernetes => WRITES_ALREADY,
+        },
         O::AdoptSite => match kind {
             WritingSite | StandbySite => NO_THIRD_SITE,
             StandbyCluster => ADOPTED_BY_THE_PRIMARY,
@@ -315,6 +284,14 @@ const NO_GROUPS: Cell = refused("with Citus groups", "Only [a Citus cluster](../
 const LINK_OF_THE_PRIMARY: Cell =
     refused("link the cluster that it follows", "Link the primary cluster; this one then gets the rows, too.");
 const NO_LINK: Cell = refused("with pg_dump", "Move the database with `pg_dump`.");
+const SITES_SWITCH: Cell =
+    refused("switchover --site", "[`switchover --site`](../two_sites.md#switch) changes the roles of both sites.");
+const FOLLOWS_ALREADY: Cell = refused(
+    "follows another one already",
+    "The cluster follows already. `edit-config -s standby_cluster.host=HOST` gives it another source.",
+);
+const WRITES_ALREADY: Cell =
+    refused("nothing to promote", "The cluster accepts writes already. The command works after `demote-cluster`.");
 const NO_THIRD_SITE: Cell = refused(
     "a third one is not possible",
     "There is no third site. A further cluster can follow as [a standby cluster](../standby_cluster.md).",

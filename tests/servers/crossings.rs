@@ -119,6 +119,8 @@ struct Walk<'a> {
     steps: usize,
     /// The major version with which the cluster began.
     version: u32,
+    /// The cluster began as a standby cluster, and accepts the writes itself now.
+    is_promoted: bool,
 }
 
 impl Walk<'_> {
@@ -134,7 +136,7 @@ impl Walk<'_> {
     }
 
     fn write(&self, statement: &str) -> Result<String, String> {
-        self.sql(Target::Writer, "-d postgres", statement)
+        self.sql(if self.is_promoted { Target::Own } else { Target::Writer }, "-d postgres", statement)
     }
 
     /// The option that a command for one group needs. With Citus, the plays use the coordinator.
@@ -235,7 +237,7 @@ impl Walk<'_> {
 /// Plays all cells of a column. Returns those that differ from the table.
 pub fn walk(stage: &mut dyn Stage, kind: ClusterKind) -> Vec<String> {
     assert!(crate::support::processes::test_name().ends_with(kind.test()), "the table names another test");
-    let mut walk = Walk { stage, kind, steps: 0, version: 0 };
+    let mut walk = Walk { stage, kind, steps: 0, version: 0, is_promoted: false };
     until(|| walk.write("CREATE TABLE steps (id int PRIMARY KEY)")).unwrap();
     walk.version = walk.write(plays::VERSION).unwrap().parse().unwrap();
     walk.step().unwrap();

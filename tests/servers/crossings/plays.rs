@@ -37,6 +37,8 @@ pub fn play(walk: &mut Walk<'_>, operation: Operation, works: bool) -> Result<()
         Operation::RefreshLink => refresh_link(walk, works),
         Operation::RepairLink => repair_link(walk, works),
         Operation::CutOver => cut_over(walk),
+        Operation::Demote => demote(walk),
+        Operation::Promote => promote(walk),
         Operation::AdoptSite => adopt_site(walk, works),
         Operation::SwitchSite => switch_sites(walk),
         Operation::TakeOver => {
@@ -223,6 +225,22 @@ fn cut_over(walk: &Walk<'_>) -> Result<(), Miss> {
     let _ = walk.ctl(Target::Own, &format!("link compare {DATABASE}"));
     walk.order(&format!("link cutover {DATABASE} --no-way-back --yes"))?;
     expect_in_link(walk, "SELECT datconnlimit FROM pg_database WHERE datname = current_database()", "-1")
+}
+
+fn demote(walk: &Walk<'_>) -> Result<(), Miss> {
+    let said = walk.order(&format!("demote-cluster --host 127.0.0.1 --port 1 --yes {}", walk.group()))?;
+    walk.expect("SELECT pg_is_in_recovery()", "t")?;
+    // Nothing listens at that port, so the command advises to take the demotion back.
+    let (_, advice) = said.rsplit_once("pgherdctl promote-cluster").ok_or_else(|| said.clone())?;
+    walk.ctl(Target::Own, &format!("promote-cluster {advice} --yes"))?;
+    Ok(return_home(walk)?)
+}
+
+fn promote(walk: &mut Walk<'_>) -> Result<(), Miss> {
+    walk.order(&format!("promote-cluster --yes {}", walk.group()))?;
+    walk.sql(Target::Own, "-d postgres", "CREATE TABLE promoted ()")?;
+    walk.is_promoted = true;
+    Ok(walk.expect("SELECT count(*) FROM promoted", "0")?)
 }
 
 /// Whether the cluster is one of two sites.
