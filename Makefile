@@ -84,8 +84,9 @@ test-release: setup-citus setup-statefulset setup-drivers setup-released test-se
 test-seeds: export SEEDS ?= 0..20000
 test-seeds: export ARCHIVES ?= 0..20000
 test-seeds: export PAIRS ?= 0..20000
+test-seeds: export FLEETS ?= 0..20000
 test-seeds: setup-demo
-	$(CARGO) test --locked --profile bench -p pgherd-simulator -- seeds:: two_sites::random::
+	$(CARGO) test --locked --profile bench -p pgherd-simulator -- seeds:: two_sites::random:: fleet::
 
 test-install: setup-test
 	$(ALONE) 'test(the_demo_runs_after_cargo_install)'

@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use pgherd_testing::rng::SeededRng;
 
@@ -65,7 +64,7 @@ impl Fleet {
         self.cut_store(lab, true);
         faults::boot(lab, self, &lost);
         // A machine waits for the store for a minute, and then decides without it.
-        std::thread::sleep(Duration::from_secs(80));
+        lost.iter().for_each(|host| lab.wait_for(*host, "keeps its member off"));
         self.cut_store(lab, false);
     }
 }
