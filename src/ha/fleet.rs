@@ -63,6 +63,8 @@ pub struct OwnFacts {
     pub invited: BTreeSet<String>,
     /// This host's certificate authority is not the one in the record: a rotation is replacing it.
     pub has_other_authority: bool,
+    /// The authority in the record has replaced that of this host: the host was forgotten before a rotation.
+    pub is_shut_out: bool,
     /// By name: the REST API of each member in its DCS.
     pub members: BTreeMap<String, String>,
 }
@@ -166,6 +168,10 @@ impl<'a> Rules<'a> {
         }
         if report.phase == HostPhase::Left {
             return FleetStep::Wait(WaitReason::Left);
+        }
+        // An external DCS still admits such a host. As the leader, it would bring the old key of the record back.
+        if own.is_shut_out && !needs_invitation(report) {
+            return FleetStep::Withdraw;
         }
         if let Some(name) = self.unsettled(self.sight.policy.patience(), latest).filter(|_| founding.is_some()) {
             return FleetStep::Wait(WaitReason::Unsettled(name.to_owned()));

@@ -191,7 +191,7 @@ impl Machine<'_> {
             let (report, own) = self.look().await;
             Ok::<_, Failure>((self.exchange(report).await?, own))
         };
-        let (reading, own) = tokio::select! {
+        let (reading, mut own) = tokio::select! {
             biased;
             () = stop.requested() => return Ok(None),
             seen = look => seen?,
@@ -208,6 +208,8 @@ impl Machine<'_> {
         let noted = self.remember(&reading).and(self.mark(&reading));
         noted.unwrap_or_else(|error| say(&format!("Warning: {}", chain(&error))));
         let record = record.as_ref().map(|record| &record.content).map_err(|(_, unread)| *unread);
+        let state = record.ok().and_then(|record| record.state.as_ref());
+        own.is_shut_out = state.is_some_and(|state| probe::is_shut_out(state, &self.places, &self.writer));
         let sight = FleetSight {
             policy: &self.config.policy,
             name: &self.note.get().name,
@@ -258,6 +260,8 @@ impl Machine<'_> {
             state: seen.state.and_then(complete),
             invited: invited.unwrap_or_default(),
             has_other_authority,
+            // Only the next reading shows that.
+            is_shut_out: false,
             members: seen.view.as_deref().map(apis_of).unwrap_or_default(),
         };
         let (generation, recovered, activity) = (note.generation, self.recovered.clone(), self.activity.clone());

@@ -82,6 +82,11 @@ fn a_fleet_is_safe_during_faults_and_whole_afterwards() {
 }
 
 #[test]
+fn a_host_from_before_a_rotation_does_not_lead_through_an_external_dcs() {
+    play(11_472, None).unwrap();
+}
+
+#[test]
 fn each_invariant_finds_its_defect() {
     for (defect, invariant) in [
         (Defect::UnitsStartAtBoot, "two generations write"),

@@ -104,6 +104,15 @@ pub fn only_id(text: &str) -> String {
     if let [only] = certificates(text).as_slice() { id(only) } else { String::new() }
 }
 
+/// Whether the authority with these [cross certificates](SigningAuthority::cross) has replaced the one with this
+/// certificate. The chain ends after [`EARLIER_AUTHORITIES`] rotations.
+pub fn has_replaced(cross: &str, earlier: &str) -> bool {
+    let (chain, earlier) = (certificates(cross), certificates(earlier));
+    let parse = |der| x509_parser::parse_x509_certificate(der).ok().map(|(_, certificate)| certificate);
+    let Some(earlier) = earlier.first().and_then(|der| parse(der)) else { return false };
+    chain.iter().filter_map(|der| parse(der)).any(|link| link.issuer().as_raw() == earlier.subject().as_raw())
+}
+
 /// That of the last certificate of a chain.
 pub(crate) fn root_id(chain: &str) -> String {
     certificates(chain).last().map(|root| id(root)).unwrap_or_default()
@@ -302,5 +311,15 @@ mod tests {
         assert_eq!(years, YEARS);
         let identity = tls::Identity { cert: &certificate, key: Some(&write("key", &host.key)), password: None };
         assert!(tls::server_config(identity, tls::ClientAuth::Required(&ours), None).is_ok());
+    }
+
+    #[test]
+    fn an_authority_has_replaced_only_its_predecessors() {
+        let first = SigningAuthority::new("demo").unwrap();
+        let second = first.successor("demo").unwrap();
+        let all = [&first, &second, &second.successor("demo").unwrap()];
+        for (one, other) in (0..3).flat_map(|one| (0..3).map(move |other| (one, other))) {
+            assert_eq!(has_replaced(&all[one].cross, &all[other].certificate), one > other, "{one}, {other}");
+        }
     }
 }

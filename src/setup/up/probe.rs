@@ -24,6 +24,7 @@ use pgherd_config::LocalConfig;
 use pgherd_config::new_member::PASSWORDS;
 use pgherd_etcd::OwnEtcd;
 use pgherd_io::record::FleetKey;
+use pgherd_io::tls::authority;
 use pgherd_io::tls::host_files::{CA, CA_KEY, CROSS, STAGED};
 
 /// How long the member and the DCS may take to answer. A lost etcd server that is asked first needs some of it.
@@ -137,6 +138,12 @@ pub(super) fn key_of_authority(places: &Places, writer: &Writer) -> Option<Fleet
 pub(super) fn has_other_authority(state: Option<&FleetState>, places: &Places, writer: &Writer) -> bool {
     let keys = state.and_then(FleetState::authority_key).zip(key_of_authority(places, writer));
     keys.is_some_and(|(recorded, own)| FleetKey::of_authority(&recorded) != own)
+}
+
+/// See [`OwnFacts::is_shut_out`](pgherd_ha::fleet::OwnFacts::is_shut_out).
+pub(super) fn is_shut_out(state: &FleetState, places: &Places, writer: &Writer) -> bool {
+    let Some(cross) = state.files.get(&format!("tls/{CROSS}")) else { return false };
+    read_secret(&places.ca(), writer).is_some_and(|own| authority::has_replaced(cross, &own))
 }
 
 /// The services can put links into these directories, so root reads only what they could read themselves.

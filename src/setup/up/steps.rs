@@ -120,6 +120,8 @@ impl Machine<'_> {
 
     async fn withdraw(&mut self) -> Result<(), Failure> {
         self.stop_member().await?;
+        // With an external DCS, this host has had no list of servers.
+        self.writer.directory(&self.places.state, Access::Service)?;
         let list = ServerList { is_removed: true, ..self.places.server_list() };
         self.writer.replace_as_user(&self.places.servers(), &list.to_string(), "022")
     }

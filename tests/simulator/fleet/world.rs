@@ -346,6 +346,8 @@ impl World {
     fn decide(&mut self, name: &str, report: &HostReport, own: &OwnFacts) -> Result<Stage, String> {
         let (side, beat, tick) = (self.machines[name].side, self.policy.beat(), self.tick);
         let record = self.opens_record(name).then(|| self.read(name));
+        let is_shut_out = record.is_some() && self.machines[name].authority < self.authority_of_record();
+        let own = &OwnFacts { is_shut_out, ..own.clone() };
         let has_other_key = record.is_none() && self.machines[name].reaches_repository;
         let answers = |other: &String| self.runs(other).is_some_and(|machine| machine.side == side);
         let is_cached = self.defect == Some(Defect::ReportsAreCached);
@@ -374,6 +376,14 @@ impl World {
             return Err(format!("{name} forgets {lost}, which still writes its reports"));
         }
         Ok(Stage::Decided(Box::new(step), number))
+    }
+
+    fn replace_key(&mut self, name: &str) -> Result<(), String> {
+        if self.machines[name].authority < self.key {
+            return Err(format!("{name} brings an earlier key back"));
+        }
+        (self.key, self.record.has_earlier_key) = (self.machines[name].authority, true);
+        Ok(())
     }
 
     fn process(&mut self, name: &str) -> &mut Process {
@@ -471,7 +481,7 @@ impl World {
             FleetStep::Wait(_) => {}
             FleetStep::Claim(_) | FleetStep::Publish(_) | FleetStep::Forget(_) if !reaches_repository => {}
             FleetStep::ReplaceKey | FleetStep::EndEarlierKey if !reaches_repository => {}
-            FleetStep::ReplaceKey => (self.key, self.record.has_earlier_key) = (self.machines[name].authority, true),
+            FleetStep::ReplaceKey => self.replace_key(name)?,
             FleetStep::EndEarlierKey => self.record.has_earlier_key = false,
             FleetStep::Claim(generation) if generation.number > self.record.number() => {
                 self.generations.push(generation.clone());

@@ -67,6 +67,15 @@ fn a_fleet_uses_an_external_dcs() {
         platform.lab.stop(0);
         platform.wait_whole(&[1, 2]);
         platform.succeeds(&["status", "--check"]);
+
+        // The DCS would admit the forgotten host with its old secrets.
+        super::rotate(&mut platform, &[1, 2]);
+        platform.hand_out(0);
+        platform.boot(&[0]);
+        platform.lab.wait_for(0, "The earlier data are kept in");
+        platform.wait_whole(&[0, 1, 2]);
+        platform.lab.stop(0);
+        platform.wait_whole(&[1, 2]);
         assert_nothing_lost(platform.lab, &writer, 1, "the replacement of the leader's machine");
         writer.stop();
         assert!((0..3).all(|host| !platform.lab.dir(host).join("etcd").exists()));
