@@ -119,6 +119,11 @@ impl Kind for Citus {
         until(|| ctl(lab, other, &format!("forget {} --group {group} --yes", name(lost))).map(drop));
         std::fs::remove_dir_all(lab.dir(lost)).unwrap();
         network::plug(lost, true);
+        // The host's kernel remembers for some seconds that its neighbours were out of reach.
+        let others = Vec::from_iter((0..2 * GROUPS).filter(|host| *host != lost).map(address)).join(" ");
+        let mut probe = lab.on(lost, "/bin/bash");
+        probe.args(["-c", &format!("for host in {others}; do : </dev/tcp/$host/8008 || exit; done")]);
+        lab.wait("network", |_| probe.output().unwrap().status.success());
         lab.join(lost, other, &["--group", &group.to_string()]);
         format!("the leader {} is lost, forgotten and replaced", name(lost))
     }
