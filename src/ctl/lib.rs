@@ -33,7 +33,6 @@ mod each_group;
 mod error;
 mod events;
 mod gather;
-mod link;
 mod live;
 mod log;
 mod output;

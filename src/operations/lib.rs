@@ -38,6 +38,7 @@ pub mod roll;
 pub mod rotate;
 pub mod sites;
 mod upgrade;
+pub mod waiter;
 pub mod way_back;
 
 use host::OperationHost;

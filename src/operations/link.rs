@@ -1,5 +1,5 @@
 //! The procedures of `pgherdctl link`. Each phase is chosen from the state in the databases, so a repeated command goes
-//! on where another has ended. Elsewhere: `ctl/link` has the statements.
+//! on where another has ended. Elsewhere: the crate `link` has the statements.
 
 use super::record::RunRecord;
 

@@ -17,7 +17,7 @@ const WAYS: [(&str, &str, &[&str]); 7] = [
         &["demo/observer.rs", "postgres/client/connection.rs"],
     ),
     // A physical replication connection has no database.
-    ("WireConnection::connect", "connection::open", &["ctl/database/sql.rs", "postgres/client/replication.rs"]),
+    ("WireConnection::connect", "connection::open", &["postgres/client/replication.rs", "sql/lib.rs"]),
     // A pooler refuses options; it gets its own commands, and one query with a schema.
     ("QueryConnection::open(", "open_guarded", &["ctl/change/pooler.rs", "ctl/commands/query.rs"]),
     (r"run_on_worker|run_command_on_|dblink|postgres_fdw|\connect", "Carried", &["postgres/citus/carried.rs"]),

@@ -51,7 +51,7 @@ impl fmt::Display for PhaseError {
 /// A run with its claims.
 pub(crate) struct OwnRun<'a> {
     context: &'a Context<'a>,
-    record: Arc<RunRecord>,
+    pub(crate) record: Arc<RunRecord>,
 }
 
 impl<'a> OwnRun<'a> {
@@ -82,18 +82,27 @@ impl<'a> OwnRun<'a> {
     pub(crate) async fn carry_out(self, mut procedure: impl Procedure<Error = PhaseError>) -> Result<Exit, CtlError> {
         // The compiler limits how deeply futures may contain each other.
         let work = Box::pin(runner::run(&mut procedure, &self.record, || true));
-        let RunEnd { mut outcome, error } = self.record.renewed_during(work).await;
-        let result = match error {
-            Some(PhaseError::Error(error)) => Err(error),
-            Some(PhaseError::Reported(exit)) => Ok(exit),
-            None => CtlError::unless_done(&outcome).map(|()| Exit::Done),
-        };
-        // A request without an answer may still take effect.
-        if result.as_ref().map_or_else(CtlError::exit, |exit| *exit) == Exit::Unknown {
-            outcome.result = RunResult::Unknown;
-        }
-        self.record.close(&outcome).await;
-        self.context.log.add(CommandEvent::Runs(None));
-        result
+        close(self.context, &self.record, self.record.renewed_during(work).await).await
     }
+}
+
+/// Records the end of a run, and returns the result of its command.
+pub(crate) async fn close(
+    context: &Context<'_>,
+    record: &RunRecord,
+    end: RunEnd<PhaseError>,
+) -> Result<Exit, CtlError> {
+    let RunEnd { mut outcome, error } = end;
+    let result = match error {
+        Some(PhaseError::Error(error)) => Err(error),
+        Some(PhaseError::Reported(exit)) => Ok(exit),
+        None => CtlError::unless_done(&outcome).map(|()| Exit::Done),
+    };
+    // A request without an answer may still take effect.
+    if result.as_ref().map_or_else(CtlError::exit, |exit| *exit) == Exit::Unknown {
+        outcome.result = RunResult::Unknown;
+    }
+    record.close(&outcome).await;
+    context.log.add(CommandEvent::Runs(None));
+    result
 }

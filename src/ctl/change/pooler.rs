@@ -23,10 +23,10 @@ use super::waiter::Waiter;
 use crate::args::features::PgherdctlOnly;
 use crate::database::libpq::{self, LoginArgs};
 use crate::database::sql::{QueryConnection, SqlError, SqlOutput};
-use crate::link::record::Reopening;
 use crate::{Context, CtlError, Exit};
 use pgherd_answers::conditions::PoolerTrial;
 use pgherd_answers::render::psycopg::Value;
+use pgherd_link::Reopening;
 
 pub(crate) mod resumer;
 

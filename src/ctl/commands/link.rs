@@ -1,16 +1,23 @@
-//! `link`: moves a database in from another server, or keeps it writable in two clusters. `ctl::link` does the work.
+//! `link`: moves a database in from another server, or keeps it writable in two clusters.
+//! The crate `pgherd_link` does the work.
 
 use std::path::PathBuf;
+use std::rc::Rc;
 
 use crate::args::cluster::ClusterArgs;
 use crate::args::features::{Asks, Completion, Features};
 use crate::change::cluster_session::ClusterSession;
-use crate::link::copy::{self, CopyArgs};
-use crate::link::cutover::{self, CutoverOptions};
-use crate::link::ends::SourceArgs;
-use crate::link::{TargetCluster, compare, removal, repair, status};
 use crate::{Context, CtlError, Exit};
 use pgherd_answers::render::links as render;
+use pgherd_link::{TargetCluster, compare, copy, cutover, removal, repair, status};
+
+mod clients;
+mod options;
+mod ports;
+
+use clients::CutoverClients;
+use options::{CopyArgs, CutoverOptions};
+use ports::{LinkOperator, LinkedCluster};
 
 /// Subcommands of `link`.
 #[derive(Clone, Debug, clap::Subcommand)]
@@ -168,39 +175,57 @@ pub(super) async fn run(context: &Context<'_>, command: &LinkCommand) -> Result<
         || matches!(command, LinkCommand::Cutover(args) if args.options.force);
     let context = &context;
     let session = ClusterSession::new(context, context.cluster_name(cluster.given())?, context.groups())?;
-    let target = match (Box::pin(TargetCluster::open(&session)).await, command) {
+    let (source, can_exclude) = match command {
+        LinkCommand::Create(CreateLinkArgs { copy, .. }) | LinkCommand::Refresh(RefreshLinkArgs { copy, .. }) => {
+            (Some(&copy.source), true)
+        }
+        LinkCommand::Cutover(args) => (Some(&args.options.source), false),
+        LinkCommand::List(_) | LinkCommand::Compare(_) | LinkCommand::Repair(_) | LinkCommand::Drop(_) => (None, false),
+    };
+    let operator = LinkOperator { session: &session, source, can_exclude };
+    let cluster = Rc::new(LinkedCluster::new(context.clone(), session.cluster.to_owned())?);
+    match (Box::pin(TargetCluster::open(&operator, cluster)).await.map_err(CtlError::from), command) {
         (Err(error), LinkCommand::Cutover(CutoverArgs { options, .. }))
             if options.back && matches!(error.exit(), Exit::Unreachable | Exit::NotFound | Exit::Unknown) =>
         {
-            return match options.force {
-                true => Box::pin(cutover::force_back(&session, dbname, options)).await,
-                false => Err(error.next("if the cluster is lost, add --force, and name the source with --from")),
-            };
+            if !options.force {
+                return Err(error.next("if the cluster is lost, add --force, and name the source with --from"));
+            }
+            let clients = CutoverClients::new(&session, options)?;
+            Ok(Box::pin(cutover::force_back(&operator, session.cluster, dbname, &clients)).await?)
         }
-        (target, _) => target?,
-    };
+        (target, _) => on_target(&session, &target?, dbname, command).await,
+    }
+}
+
+async fn on_target(
+    session: &ClusterSession<'_>,
+    target: &TargetCluster<'_>,
+    dbname: &str,
+    command: &LinkCommand,
+) -> Result<Exit, CtlError> {
     let only_reads = matches!(command, LinkCommand::List(_) | LinkCommand::Compare(_));
     let _lock = if only_reads { None } else { Some(target.lock(dbname).await?) };
-    let (format, stored) = (context.extended.format.unwrap_or_default(), SourceArgs::default());
-    let link = |source| Box::pin(target.link(dbname, source));
-    match command {
-        LinkCommand::Create(args) => Box::pin(copy::create(&target, dbname, &args.copy, args.both_ways)).await,
+    let (ui, format) = (session.context().ui, session.context().extended.format.unwrap_or_default());
+    let link = || Box::pin(target.link(dbname));
+    Ok(match command {
+        LinkCommand::Create(args) => Box::pin(copy::create(target, dbname, &args.copy.terms(), args.both_ways)).await?,
         LinkCommand::List(_) => {
-            let (list, exit) = Box::pin(status::list(&target)).await?;
-            context.ui.data_styled(&render::list(&list, format, context.ui.stdout_style())).map(|()| exit)
+            let (list, exit) = Box::pin(status::list(target)).await?;
+            ui.data_styled(&render::list(&list, format, ui.stdout_style())).map(|()| exit)?
         }
         LinkCommand::Refresh(args) => {
             let is_fast = (args.fast || args.safe).then_some(args.fast);
-            Box::pin(copy::refresh(&link(&args.copy.source).await?, &args.copy, is_fast)).await
+            Box::pin(copy::refresh(&link().await?, &args.copy.terms(), is_fast)).await?
         }
         LinkCommand::Compare(_) => {
-            let (found, exit) = Box::pin(compare::run(&link(&stored).await?)).await?;
-            context.ui.data(&render::comparison(&found, format)).map(|()| exit)
+            let (found, exit) = Box::pin(compare::run(&link().await?)).await?;
+            ui.data(&render::comparison(&found, format)).map(|()| exit)?
         }
-        LinkCommand::Cutover(args) => Box::pin(cutover::run(&link(&args.options.source).await?, &args.options)).await,
-        LinkCommand::Repair(args) => {
-            Box::pin(repair::run(&link(&stored).await?, &args.keep, args.save.as_deref())).await
+        LinkCommand::Cutover(CutoverArgs { options, .. }) => {
+            Box::pin(cutover::run(&link().await?, &options.terms(), &CutoverClients::new(session, options)?)).await?
         }
-        LinkCommand::Drop(args) => Box::pin(removal::run(&link(&stored).await?, args.force)).await,
-    }
+        LinkCommand::Repair(args) => Box::pin(repair::run(&link().await?, &args.keep, args.save.as_deref())).await?,
+        LinkCommand::Drop(args) => Box::pin(removal::run(&link().await?, args.force)).await?,
+    })
 }

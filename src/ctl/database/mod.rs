@@ -2,4 +2,5 @@
 
 pub mod libpq;
 pub(super) mod member_login;
-pub mod sql;
+
+pub use pgherd_sql as sql;

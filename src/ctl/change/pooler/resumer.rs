@@ -20,8 +20,8 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::link::record::Reopening;
 use pgherd_cluster::as_ms;
+use pgherd_link::Reopening;
 
 use super::Pooler;
 

@@ -8,11 +8,12 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
-use crate::database::libpq::{self, DatabaseLogin, LoginArgs};
-use crate::database::sql::{QUIET_SESSION, QueryConnection, SqlError, SqlOutput};
-use crate::{CtlError, Exit};
+use super::error::LinkError;
+use pgherd_answers::exit::Exit;
 use pgherd_cluster::link::APPLICATION;
 use pgherd_postgres::client::libpq::PgEnvironment;
+use pgherd_sql::login::{self, DatabaseLogin, LoginArgs};
+use pgherd_sql::{QUIET_SESSION, QueryConnection, SqlError, SqlOutput};
 
 /// Beyond those of every guarded session. They make both sides print equal values alike.
 pub(super) const OPTIONS: &str = "-c row_security=off -c synchronous_commit=on -c lock_timeout=20s -c jit=off \
@@ -99,11 +100,6 @@ pub(super) fn listed(items: impl IntoIterator<Item = String>) -> String {
     Vec::from_iter(items).join(", ")
 }
 
-/// An error with its causes, as one sentence.
-pub(super) fn described(error: &CtlError) -> String {
-    [vec![error.to_string()], error.causes()].concat().join(": ")
-}
-
 fn first_column(mut outputs: Vec<SqlOutput>) -> Vec<String> {
     while let Some(output) = outputs.pop() {
         if let SqlOutput::Rows { rows, .. } = output {
@@ -139,17 +135,18 @@ impl LinkDatabase {
         self.idle.take();
     }
 
-    pub(super) async fn facts(&self) -> Result<ServerFacts, CtlError> {
+    pub(super) async fn facts(&self) -> Result<ServerFacts, LinkError> {
         if self.facts.get().is_none() {
             self.idle.set(Some(self.connect().await?));
         }
         Ok(self.facts.get().unwrap_or_default())
     }
 
-    fn login(&self, host: &str, port: u16) -> Result<DatabaseLogin, CtlError> {
+    fn login(&self, host: &str, port: u16) -> Result<DatabaseLogin, LinkError> {
         let DatabaseAddress { dbname, environment, .. } = &self.address;
         let given = LoginArgs { database: Some(dbname.clone()), ..LoginArgs::default() };
-        let mut login = libpq::login(host, port, &given, environment)?;
+        let login = login::login(host, port, &given, environment);
+        let mut login = login.map_err(|error| LinkError::usage(error.problem).next(error.hint))?;
         let parameters = [("database", dbname.as_str()), ("application_name", APPLICATION)];
         login.parameters = parameters.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
         login.target.address = None;
@@ -157,7 +154,7 @@ impl LinkDatabase {
     }
 
     /// The first server that lacks a locale or an extension of the database, and what it says. WAL carries neither.
-    pub(super) async fn unfit_server(&self) -> Result<Option<String>, CtlError> {
+    pub(super) async fn unfit_server(&self) -> Result<Option<String>, LinkError> {
         for (host, port) in &self.address.servers {
             let login = self.login(host, *port)?;
             let asked =
@@ -178,7 +175,7 @@ impl LinkDatabase {
         Ok(None)
     }
 
-    async fn connect(&self) -> Result<QueryConnection, CtlError> {
+    async fn connect(&self) -> Result<QueryConnection, LinkError> {
         let DatabaseAddress { label, servers, dbname, .. } = &self.address;
         let (mut causes, mut exit) = (Vec::new(), Exit::Unreachable);
         let first = self.facts.get().unwrap_or_default().server;
@@ -208,27 +205,27 @@ impl LinkDatabase {
                 }
             }
         }
-        let error = CtlError::new(format!("cannot log in to database {dbname} of {label}")).because(causes.join("\n"));
+        let error = LinkError::new(format!("cannot log in to database {dbname} of {label}")).because(causes.join("\n"));
         Err(error.with_exit(exit).next("check that its primary runs, and the address, the role and the password"))
     }
 
-    async fn answer(&self, on: &mut QueryConnection, sql: &str, limit: Duration) -> Result<Vec<String>, CtlError> {
+    async fn answer(&self, on: &mut QueryConnection, sql: &str, limit: Duration) -> Result<Vec<String>, LinkError> {
         let late = |_| Err(SqlError::Lost(format!("no answer within {} s", limit.as_secs())));
         timeout(limit, on.run(sql)).await.unwrap_or_else(late).map(first_column).map_err(|error| match error {
             SqlError::Server(error) => {
                 let cause = Vec::from_iter([Some(error.message), error.detail].into_iter().flatten()).join(": ");
-                CtlError::new(format!("a statement has failed on {}", self.label()))
+                LinkError::new(format!("a statement has failed on {}", self.label()))
                     .because(cause)
                     .next("repeat the command when that cause is gone")
             }
             SqlError::Connection { message, .. } | SqlError::Lost(message) => {
-                let error = CtlError::new(format!("the connection to {} is lost", self.label())).because(message);
+                let error = LinkError::new(format!("the connection to {} is lost", self.label())).because(message);
                 error.with_exit(Exit::Unknown).next("repeat the command")
             }
         })
     }
 
-    async fn within(&self, limit: Duration, sql: &str) -> Result<Vec<String>, CtlError> {
+    async fn within(&self, limit: Duration, sql: &str) -> Result<Vec<String>, LinkError> {
         let mut connection = match self.idle.take() {
             Some(connection) => connection,
             None => Box::pin(self.connect()).await?,
@@ -239,52 +236,52 @@ impl LinkDatabase {
     }
 
     /// Runs statements in one transaction.
-    pub(super) async fn run(&self, sql: &str) -> Result<(), CtlError> {
+    pub(super) async fn run(&self, sql: &str) -> Result<(), LinkError> {
         self.texts(sql).await.map(drop)
     }
 
     /// The first column of the last query, which must be text.
-    pub(super) async fn texts(&self, sql: &str) -> Result<Vec<String>, CtlError> {
+    pub(super) async fn texts(&self, sql: &str) -> Result<Vec<String>, LinkError> {
         self.within(LIMIT, sql).await
     }
 
     /// The same without a time limit.
-    pub(super) async fn slowly(&self, sql: &str) -> Result<Vec<String>, CtlError> {
+    pub(super) async fn slowly(&self, sql: &str) -> Result<Vec<String>, LinkError> {
         self.within(Duration::MAX, sql).await
     }
 
     /// Reads texts of this server as JSON.
-    pub(super) fn parsed<T: DeserializeOwned>(&self, texts: &[String]) -> Result<Vec<T>, CtlError> {
-        let unreadable = |why| CtlError::new(format!("cannot read an answer of {}", self.label())).because(why);
+    pub(super) fn parsed<T: DeserializeOwned>(&self, texts: &[String]) -> Result<Vec<T>, LinkError> {
+        let unreadable = |why| LinkError::new(format!("cannot read an answer of {}", self.label())).because(why);
         texts.iter().map(|text| serde_json::from_str(text).map_err(unreadable)).collect()
     }
 
     /// The rows of a query, by the names of its columns.
-    pub(super) async fn rows<T: DeserializeOwned>(&self, query: &str) -> Result<Vec<T>, CtlError> {
+    pub(super) async fn rows<T: DeserializeOwned>(&self, query: &str) -> Result<Vec<T>, LinkError> {
         self.parsed(&self.texts(&format!("SELECT to_json(found)::text FROM ({query}) found")).await?)
     }
 
     /// The value of an expression, or of a query for one value.
-    pub(super) async fn value<T: DeserializeOwned>(&self, expression: &str) -> Result<T, CtlError> {
+    pub(super) async fn value<T: DeserializeOwned>(&self, expression: &str) -> Result<T, LinkError> {
         let texts = self.texts(&format!("SELECT coalesce(to_json(({expression}))::text, 'null')")).await?;
-        self.parsed(&texts)?.pop().ok_or_else(|| CtlError::new(format!("{} has returned no row", self.label())))
+        self.parsed(&texts)?.pop().ok_or_else(|| LinkError::new(format!("{} has returned no row", self.label())))
     }
 
     /// Whether a query has a row.
-    pub(super) async fn has(&self, query: &str) -> Result<bool, CtlError> {
+    pub(super) async fn has(&self, query: &str) -> Result<bool, LinkError> {
         self.value(&format!("EXISTS ({query})")).await
     }
 
     /// Runs DDL that names no function or operator. Only a superuser can switch event triggers off, and these may rely
     /// on the usual search path.
-    pub(super) async fn define(&self, sql: &str) -> Result<(), CtlError> {
+    pub(super) async fn define(&self, sql: &str) -> Result<(), LinkError> {
         let path = if self.facts().await?.is_superuser { "" } else { "SET LOCAL search_path = pg_catalog, public;" };
         self.run(&format!("{path}{sql}")).await
     }
 
     /// Runs DDL that contains a password. Another role than a superuser cannot switch the log off. So the password is
     /// in a query that cannot fail, and neither in a DDL statement nor in the context of an error.
-    pub(super) async fn define_quietly(&self, sql: &str) -> Result<(), CtlError> {
+    pub(super) async fn define_quietly(&self, sql: &str) -> Result<(), LinkError> {
         let quiet = self.second();
         if quiet.facts().await?.is_superuser {
             quiet.run(&QUIET_SESSION.join("; ")).await?;

@@ -5,9 +5,9 @@ use serde::Deserialize;
 
 use super::Link;
 use super::database::{filled, text_array};
+use super::error::LinkError;
 use super::obstacles::{LinkObstacle, SUPERUSERS};
 use super::record::Risk;
-use crate::CtlError;
 use pgherd_cluster::link::LinkSide::{Source, Target};
 
 /// The roles that reach beyond a database, with their members.
@@ -40,7 +40,7 @@ struct RoleRow {
 pub(super) struct RolePlan(Vec<RoleRow>);
 
 impl RolePlan {
-    pub(super) async fn read(link: &Link<'_>) -> Result<Self, CtlError> {
+    pub(super) async fn read(link: &Link<'_>) -> Result<Self, LinkError> {
         let (source, target) = (link.on(Source), &link.target.server);
         let of_target = async |query: &str| target.texts(query).await.map(text_array);
         let has_verifiers = source.value("has_table_privilege('pg_authid', 'SELECT')").await?;

@@ -7,10 +7,10 @@ use postgres_protocol::escape::escape_literal;
 use serde::Deserialize;
 
 use super::Link;
-use super::database::{LinkDatabase, described, filled, text_array};
+use super::database::{LinkDatabase, filled, text_array};
+use super::error::LinkError;
 use super::record::Risk;
 use super::tables::{LinkTables, oids, relations};
-use crate::CtlError;
 use pgherd_answers::view::{counted, server_version};
 use pgherd_cluster::link::LinkSide::{self, Source, Target};
 use pgherd_config::backup::shell_quote;
@@ -73,28 +73,28 @@ impl LinkObstacle {
     }
 }
 
-impl From<CtlError> for LinkObstacle {
-    fn from(error: CtlError) -> Self {
-        Self::new(described(&error), error.hint.unwrap_or_default())
+impl From<LinkError> for LinkObstacle {
+    fn from(error: LinkError) -> Self {
+        Self::new(error.to_string(), error.hint.unwrap_or_default())
     }
 }
 
 impl Link<'_> {
     /// Prints the obstacles whose risks are not accepted, and fails if there is one. `what` begins the error.
-    pub(super) fn refuse(&self, what: &str, mut obstacles: Vec<LinkObstacle>) -> Result<(), CtlError> {
+    pub(super) fn refuse(&self, what: &str, mut obstacles: Vec<LinkObstacle>) -> Result<(), LinkError> {
         let accepted = self.settings().accepted;
         obstacles.retain(|obstacle| obstacle.risk.is_none_or(|risk| !accepted.contains(&risk)));
         for LinkObstacle { text, next, risk, .. } in &obstacles {
             let option =
                 risk.and_then(|it| it.to_possible_value()).map(|it| format!("; or --accept {}", it.get_name()));
-            self.session.problem(text, None)?;
+            self.operator.problem(text)?;
             // Each way out has a line of its own, so that it can be pasted.
             for (index, way) in (next.clone() + &option.unwrap_or_default()).split("; or ").enumerate() {
                 let end = if way.starts_with(|first: char| first.is_ascii_uppercase()) { ";" } else { "" };
-                self.session.verbatim(&format!("  {} {way}{end}", if index == 0 { "->" } else { "or" }))?;
+                self.operator.verbatim(&format!("  {} {way}{end}", if index == 0 { "->" } else { "or" }))?;
             }
         }
-        let error = CtlError::new(format!("{what}, because of {}", counted(obstacles.len(), "obstacle")));
+        let error = LinkError::new(format!("{what}, because of {}", counted(obstacles.len(), "obstacle")));
         if obstacles.is_empty() { Ok(()) } else { Err(error.next("do what the arrows say, and repeat the command")) }
     }
 
@@ -112,7 +112,7 @@ impl Link<'_> {
     }
 
     /// Those of the settings of both servers, for a new subscription.
-    pub(super) async fn server_obstacles(&self, from: LinkSide) -> Result<Vec<LinkObstacle>, CtlError> {
+    pub(super) async fn server_obstacles(&self, from: LinkSide) -> Result<Vec<LinkObstacle>, LinkError> {
         let mut found = Vec::new();
         if self.server(from).value("current_setting('wal_level') <> 'logical'").await? {
             let next = self.setting_advice(from, "wal_level", "logical");
@@ -131,13 +131,13 @@ impl Link<'_> {
     }
 
     /// Those of the versions, the extensions and the collations.
-    pub(super) async fn program_obstacles(&self) -> Result<Vec<LinkObstacle>, CtlError> {
+    pub(super) async fn program_obstacles(&self) -> Result<Vec<LinkObstacle>, LinkError> {
         let (source, target) = (self.on(Source), &self.target.server);
         let [old, new] = [source.facts().await?, target.facts().await?].map(|facts| facts.version / 10_000);
         if old < OLDEST || new < old {
             let text = format!("{} has PostgreSQL {old}, and {} has {new}", source.label(), target.label());
             let next = format!("the source needs {OLDEST} or later, and the cluster at least the source's version");
-            return Err(CtlError::new(text).next(next));
+            return Err(LinkError::new(text).next(next));
         }
         let available = text_array(target.texts("SELECT name::text FROM pg_available_extensions").await?);
         let missing = format!("SELECT extname::text FROM pg_extension WHERE extname <> ALL ({available})");
@@ -165,7 +165,7 @@ impl Link<'_> {
         &self,
         from: LinkSide,
         tables: &LinkTables,
-    ) -> Result<Vec<LinkObstacle>, CtlError> {
+    ) -> Result<Vec<LinkObstacle>, LinkError> {
         let (publisher, subscriber) = (self.on(from), self.server(from.other()));
         let exempt = text_array(subscriber.texts(&format!("{SUPERUSERS} OR rolbypassrls")).await?);
         let values = [&relations(), &oids(tables.values()), &escape_literal(&self.object), &exempt];
@@ -173,8 +173,7 @@ impl Link<'_> {
         let mut found: Vec<LinkObstacle> = publisher.rows(&query).await?;
         found.extend(self.code_obstacles(from, tables).await?);
         let names = BTreeMap::from_iter(tables.iter().map(|(name, table)| (table.oid, name)));
-        let is_cutover = self.session.context().command.ends_with("cutover");
-        let refresh = if is_cutover { self.command("refresh") + " " } else { String::new() };
+        let refresh = if self.operator.can_exclude() { String::new() } else { self.command("refresh") + " " };
         for obstacle in &mut found {
             if let Some(name) = obstacle.relation.and_then(|oid| names.get(&oid)) {
                 obstacle.text = format!("table {name} {}", obstacle.text);
@@ -185,7 +184,7 @@ impl Link<'_> {
         Ok(found)
     }
 
-    async fn code_obstacles(&self, from: LinkSide, tables: &LinkTables) -> Result<Vec<LinkObstacle>, CtlError> {
+    async fn code_obstacles(&self, from: LinkSide, tables: &LinkTables) -> Result<Vec<LinkObstacle>, LinkError> {
         #[derive(Deserialize)]
         struct Exposed {
             relation: u32,
@@ -212,7 +211,7 @@ impl Link<'_> {
     }
 
     /// The rights that the source's role lacks for a cut-over, and for the way back if that `is_wanted`.
-    pub(super) async fn right_obstacles(&self, is_wanted: bool) -> Result<Vec<LinkObstacle>, CtlError> {
+    pub(super) async fn right_obstacles(&self, is_wanted: bool) -> Result<Vec<LinkObstacle>, LinkError> {
         let (source, facts) = (self.on(Source), self.on(Source).facts().await?);
         if facts.is_superuser {
             return Ok(Vec::new());
@@ -258,7 +257,7 @@ impl Link<'_> {
         &self,
         side: LinkSide,
         effect: &str,
-    ) -> Result<Vec<LinkObstacle>, CtlError> {
+    ) -> Result<Vec<LinkObstacle>, LinkError> {
         let query = format!(
             "SELECT quote_ident(subname) FROM pg_subscription JOIN pg_database d ON d.oid = subdbid \
              WHERE datname = current_database() AND subenabled AND subname <> '{}'",
@@ -272,7 +271,7 @@ impl Link<'_> {
     }
 
     /// The checks of the source that are `NOT VALID`, and would refuse the copy of an old row.
-    pub(super) async fn check_obstacles(&self, tables: &LinkTables) -> Result<Vec<LinkObstacle>, CtlError> {
+    pub(super) async fn check_obstacles(&self, tables: &LinkTables) -> Result<Vec<LinkObstacle>, LinkError> {
         let checks = "ARRAY(SELECT json_build_array(conrelid::int8, conname, pg_get_expr(conbin, conrelid)) \
                       FROM pg_constraint WHERE contype = 'c' AND NOT convalidated AND conrelid <> 0)";
         let (source, mut found) = (self.on(Source), Vec::new());
@@ -289,12 +288,12 @@ impl Link<'_> {
     }
 
     /// What a side has, and the other will not get.
-    pub(super) async fn left_out(&self, side: LinkSide, tables: &LinkTables) -> Result<Vec<LeftOut>, CtlError> {
+    pub(super) async fn left_out(&self, side: LinkSide, tables: &LinkTables) -> Result<Vec<LeftOut>, LinkError> {
         self.on(side).rows(&filled(include_str!("left_out.sql"), &[&relations(), &oids(tables.values())])).await
     }
 
     /// Before a cut-over, names the rows and roles that stay behind. Some may be newer than the link.
-    pub(super) async fn warn_of_leftovers(&self, writer: LinkSide) -> Result<(), CtlError> {
+    pub(super) async fn warn_of_leftovers(&self, writer: LinkSide) -> Result<(), LinkError> {
         let left_out = self.left_out(writer, &self.tables(writer).await?).await?;
         let mut found = Vec::from_iter(left_out.into_iter().filter(|it| it.loses_rows).map(|it| it.text));
         let known = text_array(self.on(writer.other()).texts("SELECT rolname::text FROM pg_roles").await?);
@@ -303,17 +302,19 @@ impl Link<'_> {
             "SELECT format('role %I', rolname) FROM pg_roles WHERE rolcanlogin AND rolname !~ '^pgherd_' AND rolname <> ALL ({known})"
         );
         found.extend(self.on(Source).texts(&roles).await?);
-        found.iter().try_for_each(|text| self.session.warn(&format!("{} will lack {text}", self.label(writer.other()))))
+        found
+            .iter()
+            .try_for_each(|text| self.operator.warn(&format!("{} will lack {text}", self.label(writer.other()))))
     }
 
     /// Warns of the constraints that each side of a two-way link can only check for itself.
-    pub(super) async fn warn_of_constraints(&self, tables: &LinkTables) -> Result<(), CtlError> {
+    pub(super) async fn warn_of_constraints(&self, tables: &LinkTables) -> Result<(), LinkError> {
         let query = "SELECT format('the unique index %s', indexrelid::regclass) FROM pg_index \
             WHERE indrelid = ANY ($1) AND (indisunique OR indisexclusion) AND NOT indisprimary \
             UNION SELECT format('the foreign key %I of %s', conname, conrelid::regclass) FROM pg_constraint \
             WHERE conrelid = ANY ($1) AND contype = 'f' ORDER BY 1";
         let sides = format!("{} and {}", self.label(Source), self.label(Target));
         let found = self.on(Source).texts(&filled(query, &[&oids(tables.values())])).await?;
-        found.iter().try_for_each(|it| self.session.warn(&format!("simultaneous changes on {sides} can violate {it}")))
+        found.iter().try_for_each(|it| self.operator.warn(&format!("simultaneous changes on {sides} can violate {it}")))
     }
 }

@@ -10,11 +10,11 @@ use tokio::process::Command;
 
 use super::Link;
 use super::database::{LinkDatabase, OPTIONS, filled, text_array};
+use super::error::LinkError;
 use super::obstacles::LinkObstacle;
 use super::record::{LIMIT, Risk, side_objects};
 use super::roles::{RoleItem, RolePlan};
 use super::tables::relations;
-use crate::CtlError;
 use pgherd_cluster::link::LinkSide::{self, Source, Target};
 use pgherd_cluster::link::{LinkPhase, LinkTurn};
 use pgherd_operations::link::turns::TurnStore as _;
@@ -66,7 +66,7 @@ fn failures(output: &str) -> Vec<String> {
 }
 
 /// Runs `pg_dump` or `pg_restore` on a database. The password is in its environment.
-async fn run(program: &Path, database: &LinkDatabase, options: &str, args: &[&str]) -> Result<Output, CtlError> {
+async fn run(program: &Path, database: &LinkDatabase, options: &str, args: &[&str]) -> Result<Output, LinkError> {
     let (address, facts) = (&database.address, database.facts().await?);
     let (host, port) = &address.servers[facts.server];
     let mut command = Command::new(program);
@@ -79,15 +79,15 @@ async fn run(program: &Path, database: &LinkDatabase, options: &str, args: &[&st
     command
         .arg(format!("--dbname=host={host} port={port} connect_timeout=10 dbname={}", escape_value(&address.dbname)));
     let output = command.arg("--no-password").args(args).stdin(Stdio::null()).kill_on_drop(true).output().await;
-    output.map_err(|error| CtlError::new(format!("cannot run {}", program.display())).because(error))
+    output.map_err(|error| LinkError::new(format!("cannot run {}", program.display())).because(error))
 }
 
 impl Link<'_> {
     /// The directory with a `pg_dump` that can read the source, and whose output the target understands.
-    pub(super) async fn dump_programs(&self) -> Result<PathBuf, CtlError> {
+    pub(super) async fn dump_programs(&self) -> Result<PathBuf, LinkError> {
         let [old, new] =
             [self.on(Source).facts().await?, self.target.server.facts().await?].map(|it| it.version / 10_000);
-        let path = self.session.context().environment.get("PATH").map_or("", String::as_str);
+        let path = self.operator.variable("PATH").map_or("", String::as_str);
         let installed = version_paths::installed("pg_dump").into_iter().map(|(_, directory)| directory);
         let mut found = BTreeMap::new();
         for directory in installed.chain(std::env::split_paths(path).filter(|it| it.is_absolute())) {
@@ -99,11 +99,11 @@ impl Link<'_> {
             }
         }
         found.range(old..=new).next_back().map(|(_, directory)| directory.clone()).ok_or_else(|| {
-            CtlError::new(format!("this host has no pg_dump of PostgreSQL {new}")).next("add its directory to PATH")
+            LinkError::new(format!("this host has no pg_dump of PostgreSQL {new}")).next("add its directory to PATH")
         })
     }
 
-    async fn definitions(&self, side: LinkSide) -> Result<Definitions, CtlError> {
+    async fn definitions(&self, side: LinkSide) -> Result<Definitions, LinkError> {
         #[derive(Deserialize)]
         struct Defined {
             object: String,
@@ -114,7 +114,7 @@ impl Link<'_> {
     }
 
     /// How the schemas have come to differ since the copy, one sentence each.
-    pub(super) async fn schema_differences(&self) -> Result<Vec<String>, CtlError> {
+    pub(super) async fn schema_differences(&self) -> Result<Vec<String>, LinkError> {
         let definitions = tokio::try_join!(self.definitions(Source), self.definitions(Target))?;
         let known = self.settings().known_differences;
         let found = differences(&definitions.into(), LinkSide::BOTH.map(|side| self.label(side)));
@@ -122,14 +122,14 @@ impl Link<'_> {
     }
 
     /// Drops the target's database. Only for one that is still being created, and so has no rows.
-    pub(super) async fn drop_database(&self) -> Result<(), CtlError> {
+    pub(super) async fn drop_database(&self) -> Result<(), LinkError> {
         self.on(Target).disconnect();
         let name = escape_identifier(&self.dbname);
         self.target.server.run(&format!("DROP DATABASE IF EXISTS {name} WITH (FORCE)")).await
     }
 
     /// Creates the closed database with its schema. A failure leaves only the roles.
-    pub(super) async fn create_database(&self) -> Result<(), CtlError> {
+    pub(super) async fn create_database(&self) -> Result<(), LinkError> {
         self.drop_database().await?;
         let create: String = self.on(Source).value(&filled(CREATE_DATABASE, &[&escape_literal(&self.dbname)])).await?;
         self.target.server.run(&format!("{create} CONNECTION LIMIT 0")).await.map_err(|error| {
@@ -143,7 +143,7 @@ impl Link<'_> {
         self.pair.store(&LinkTurn::FIRST.then(LinkPhase::Copying)).await
     }
 
-    async fn fill_database(&self) -> Result<(), CtlError> {
+    async fn fill_database(&self) -> Result<(), LinkError> {
         let (source, target) = (self.on(Source), self.on(Target));
         let open_limit = source.value(&format!("coalesce(nullif({LIMIT}, 0), -1)")).await?;
         let own = side_objects(&self.pair.id, self.label(Target), open_limit, Some(&self.settings()));
@@ -171,19 +171,19 @@ impl Link<'_> {
         missing.extend(absent.map(|object| format!("{object} has not arrived")));
         let obstacle = |text| LinkObstacle::new(text, "change or drop it on the source").unless_accepted(Risk::Schema);
         self.refuse("there is no link", missing.iter().map(obstacle).collect())?;
-        missing.iter().try_for_each(|text| self.session.warn(text))?;
+        missing.iter().try_for_each(|text| self.operator.warn(text))?;
         let known = BTreeSet::from_iter(differences(&[original, copy], [""; 2]).into_keys());
         self.save(|settings| settings.known_differences = known).await
     }
 
     /// Returns the statements that have failed.
-    async fn transfer_schema(&self) -> Result<Vec<String>, CtlError> {
+    async fn transfer_schema(&self) -> Result<Vec<String>, LinkError> {
         let programs = self.dump_programs().await?;
-        let file = tempfile::NamedTempFile::new().map_err(|why| CtlError::new("no temporary file").because(why))?;
+        let file = tempfile::NamedTempFile::new().map_err(|why| LinkError::new("no temporary file").because(why))?;
         let path = file.path().to_string_lossy();
         let text = |output: &Output| String::from_utf8_lossy(&output.stderr).trim().to_owned();
         let failed = |name: &str, output: &Output| {
-            CtlError::new(format!("{name} has failed"))
+            LinkError::new(format!("{name} has failed"))
                 .because(text(output))
                 .next("correct that, and repeat the command")
         };
@@ -205,7 +205,7 @@ impl Link<'_> {
     }
 
     /// Refreshes the materialized views of a side that have rows on the other one, each after those that it reads.
-    pub(super) async fn refresh_views(&self, side: LinkSide) -> Result<(), CtlError> {
+    pub(super) async fn refresh_views(&self, side: LinkSide) -> Result<(), LinkError> {
         let views = format!("({}) r WHERE relkind = 'm'", relations());
         let populated = format!("SELECT (nspname, relname)::text FROM {views} AND relispopulated");
         let names = text_array(self.on(side.other()).texts(&populated).await?);

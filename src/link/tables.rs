@@ -7,7 +7,7 @@ use serde::Deserialize;
 
 use super::Link;
 use super::database::{LinkDatabase, filled, listed};
-use crate::CtlError;
+use super::error::LinkError;
 use pgherd_cluster::link::LinkSide;
 
 /// A query for the rows of `pg_class` that belong to applications, with `nspname`.
@@ -83,38 +83,38 @@ pub(super) fn oids<'t>(tables: impl IntoIterator<Item = &'t LinkTable>) -> Strin
 }
 
 /// `object`: the name of the link's publication.
-pub(super) async fn all(database: &LinkDatabase, object: &str) -> Result<Vec<LinkTable>, CtlError> {
+pub(super) async fn all(database: &LinkDatabase, object: &str) -> Result<Vec<LinkTable>, LinkError> {
     database.rows(&filled(include_str!("tables.sql"), &[&relations(), &escape_literal(object)])).await
 }
 
 impl Link<'_> {
     /// A text that changes with a new table, column or sequence, and with the first large object. It is quickly read.
-    pub(super) async fn catalog_version(&self, side: LinkSide) -> Result<String, CtlError> {
+    pub(super) async fn catalog_version(&self, side: LinkSide) -> Result<String, LinkError> {
         let query = "SELECT (sum(oid::int8), sum(relnatts), EXISTS (SELECT FROM pg_largeobject_metadata))::text \
                      FROM pg_class WHERE relkind IN ('r', 'S') AND relpersistence = 'p'";
         self.on(side).value(query).await
     }
 
     /// The tables of a side that are not excluded.
-    pub(super) async fn tables(&self, side: LinkSide) -> Result<LinkTables, CtlError> {
+    pub(super) async fn tables(&self, side: LinkSide) -> Result<LinkTables, LinkError> {
         let excluded = self.settings().excluded;
         let tables = all(self.on(side), &self.object).await?.into_iter();
         Ok(tables.filter(|it| !excluded.iter().any(|text| it.is_named(text))).map(|it| (it.shown(), it)).collect())
     }
 
-    pub(super) async fn both_tables(&self) -> Result<[LinkTables; 2], CtlError> {
+    pub(super) async fn both_tables(&self) -> Result<[LinkTables; 2], LinkError> {
         tokio::try_join!(self.tables(LinkSide::Source), self.tables(LinkSide::Target)).map(Into::into)
     }
 
     /// Fails for a text that names no table on any of these sides.
-    pub(super) async fn check_names(&self, sides: &[LinkSide], texts: &[String]) -> Result<(), CtlError> {
+    pub(super) async fn check_names(&self, sides: &[LinkSide], texts: &[String]) -> Result<(), LinkError> {
         let mut unknown = BTreeSet::from_iter(texts);
         for side in sides {
             let tables = all(self.on(*side), &self.object).await?;
             unknown.retain(|text| !tables.iter().any(|table| table.is_named(text)));
         }
         let Some(text) = unknown.first() else { return Ok(()) };
-        let error = CtlError::usage(format!("--exclude: there is no table {text} that could be published"));
+        let error = LinkError::usage(format!("--exclude: there is no table {text} that could be published"));
         Err(error.next("write it as SCHEMA.TABLE"))
     }
 }

@@ -6,13 +6,12 @@ use std::time::Duration;
 use postgres_protocol::escape::escape_identifier;
 use tokio::time::Instant;
 
-use super::database::described;
-use super::ends::SourceArgs;
+use super::error::LinkError;
 use super::record::LinkSideRow;
 use super::tables::{LinkTables, relations, shown_name, uncarried};
 use super::{Link, TargetCluster};
-use crate::{CtlError, Exit};
 use pgherd_answers::documents::{LinkEntry, LinkList, LinkRemark, LinkSideEntry, LinkStateWord};
+use pgherd_answers::exit::Exit;
 use pgherd_answers::view::bytes;
 use pgherd_cluster::link::LinkSide::{self, Source, Target};
 use pgherd_cluster::link::{LinkPhase, LinkTurn};
@@ -35,13 +34,13 @@ pub(super) fn some_of(names: &[impl AsRef<str>]) -> String {
     if names.len() > MOST { format!("{first} and {} more", names.len() - MOST) } else { first }
 }
 
-fn remark(error: &CtlError) -> LinkRemark {
-    LinkRemark { text: described(error), next: error.hint.clone() }
+fn remark(error: &LinkError) -> LinkRemark {
+    LinkRemark { text: error.to_string(), next: error.hint.clone() }
 }
 
 impl Link<'_> {
     /// By table, in bytes. A table that is locked counts with its last estimate.
-    pub(super) async fn sizes(&self, side: LinkSide) -> Result<BTreeMap<String, u64>, CtlError> {
+    pub(super) async fn sizes(&self, side: LinkSide) -> Result<BTreeMap<String, u64>, LinkError> {
         let query = format!(
             "ARRAY(SELECT json_build_array(nspname, relname, CASE WHEN oid IN (SELECT relation FROM pg_locks \
              WHERE mode = 'AccessExclusiveLock') THEN relpages * 8192::int8 ELSE coalesce(pg_table_size(oid), 0) END) \
@@ -58,7 +57,7 @@ impl Link<'_> {
     }
 
     /// Fails unless the link carries all tables of this publisher.
-    pub(super) async fn check_tables(&self, tables: &[LinkTables; 2], from: LinkSide) -> Result<(), CtlError> {
+    pub(super) async fn check_tables(&self, tables: &[LinkTables; 2], from: LinkSide) -> Result<(), LinkError> {
         let (missing, label) = (uncarried(tables, from), self.label(from));
         let text = match self.subscription(from).await?.map(|found| found.unready) {
             None => return self.check_stream(from).await,
@@ -66,11 +65,11 @@ impl Link<'_> {
             Some(unready) if !unready.is_empty() => format!("the copy of {} is not complete", some_of(&unready)),
             Some(_) => return Ok(()),
         };
-        Err(CtlError::new(text).next(self.command("refresh")))
+        Err(LinkError::new(text).next(self.command("refresh")))
     }
 
     /// Fails if a part of this direction is missing or switched off.
-    pub(super) async fn check_stream(&self, from: LinkSide) -> Result<(), CtlError> {
+    pub(super) async fn check_stream(&self, from: LinkSide) -> Result<(), LinkError> {
         let (publisher, subscriber) = (self.label(from), self.label(from.other()));
         let lost = match (self.subscription(from).await?, self.slot(from).await?) {
             (None, _) => format!("{subscriber} has lost the subscription"),
@@ -79,27 +78,29 @@ impl Link<'_> {
             _ if !self.has_publication(from).await? => format!("{publisher} has lost the publication"),
             (Some(found), _) if !found.is_enabled => {
                 self.record_comparison(None).await?;
-                let error = CtlError::new(format!("the subscription on {subscriber} is disabled"));
+                let error = LinkError::new(format!("the subscription on {subscriber} is disabled"));
                 return Err(error.next(format!("{} && {}", self.command("refresh"), self.command("compare"))));
             }
             (Some(_), Some(_)) => return Ok(()),
         };
         // A part that is made again by hand skips changes.
         self.record_comparison(None).await?;
-        Err(CtlError::new(lost).next(format!("the link cannot go on: {}", self.command("drop"))))
+        Err(LinkError::new(lost).next(format!("the link cannot go on: {}", self.command("drop"))))
     }
 
     /// Fails with the cause if it is known why the changes of this side cannot be applied.
-    async fn check_causes(&self, from: LinkSide, publishers: &[LinkSide]) -> Result<(), CtlError> {
+    async fn check_causes(&self, from: LinkSide, publishers: &[LinkSide]) -> Result<(), LinkError> {
         self.check_stream(from).await?;
         let (tables, subscriber) = (self.both_tables().await?, self.label(from.other()));
         for (name, table) in tables[from].iter().filter(|(_, table)| table.is_published) {
             let Some(other) = tables[from.other()].get(name) else {
-                return Err(CtlError::new(format!("{subscriber} lacks table {name}")).next("create or rename it there"));
+                return Err(
+                    LinkError::new(format!("{subscriber} lacks table {name}")).next("create or rename it there")
+                );
             };
             if let Some(new) = table.columns.iter().find(|it| other.columns.iter().all(|own| own.name != it.name)) {
                 let add = format!("ALTER TABLE {} ADD {} {}", table.sql(), escape_identifier(&new.name), new.type_name);
-                let error = CtlError::new(format!("{subscriber} lacks column {} of table {name}", new.name));
+                let error = LinkError::new(format!("{subscriber} lacks column {} of table {name}", new.name));
                 return Err(error.next(format!("change the table there in the same way, such as: {add}")));
             }
         }
@@ -109,18 +110,18 @@ impl Link<'_> {
         let Some((table, key)) = first else { return Ok(()) };
         let (name, key, publisher) = (table.shown(), table.shown_key(key), self.label(from));
         let text = format!("the row {key} of table {name} on {subscriber} has a unique value that {publisher} sends");
-        Err(CtlError::new(text).next(self.repair_advice(publishers)))
+        Err(LinkError::new(text).next(self.repair_advice(publishers)))
     }
 
-    fn unexplained(&self, from: LinkSide) -> CtlError {
+    fn unexplained(&self, from: LinkSide) -> LinkError {
         let (publisher, subscriber) = (self.label(from), self.label(from.other()));
-        let error = CtlError::new(format!("the changes of {publisher} do not arrive on {subscriber}"));
+        let error = LinkError::new(format!("the changes of {publisher} do not arrive on {subscriber}"));
         error.next(format!("see the log of PostgreSQL on the primary of {subscriber}, at subscription {}", self.object))
     }
 
     /// Waits for a mark for a short time. `None`: it has arrived; otherwise, whether one process worked all that time.
-    async fn is_working(&self, from: LinkSide, mark: u64) -> Result<Option<bool>, CtlError> {
-        let worker = async || Ok::<_, CtlError>(self.subscription(from).await?.and_then(|found| found.worker));
+    async fn is_working(&self, from: LinkSide, mark: u64) -> Result<Option<bool>, LinkError> {
+        let worker = async || Ok::<_, LinkError>(self.subscription(from).await?.and_then(|found| found.worker));
         let before = worker().await?;
         if self.arrives(from, mark, MARK_LIMIT).await? {
             return Ok(None);
@@ -129,14 +130,14 @@ impl Link<'_> {
     }
 
     /// Waits until all changes so far have arrived, for as long as the link gets further.
-    pub(super) async fn catch_up(&self, publishers: &[LinkSide]) -> Result<(), CtlError> {
+    pub(super) async fn catch_up(&self, publishers: &[LinkSide]) -> Result<(), LinkError> {
         let position =
             format!("SELECT confirmed_flush_lsn FROM pg_replication_slots WHERE slot_name = '{}'", self.object);
         for from in publishers.iter().copied() {
             let (mark, mut confirmed, mut since) = (self.mark(from).await?, None::<String>, Instant::now());
             let mut progress = None;
             while let Some(is_working) = self.is_working(from, mark).await? {
-                progress.get_or_insert_with(|| self.session.progress("waiting until the link has caught up"));
+                progress.get_or_insert_with(|| self.operator.progress("waiting until the link has caught up"));
                 if !is_working {
                     Box::pin(self.check_causes(from, publishers)).await?;
                 }
@@ -151,7 +152,7 @@ impl Link<'_> {
     }
 
     /// Fails unless exactly the sides that write are open.
-    pub(super) async fn check_limits(&self, turn: &LinkTurn) -> Result<(), CtlError> {
+    pub(super) async fn check_limits(&self, turn: &LinkTurn) -> Result<(), LinkError> {
         for side in LinkSide::BOTH {
             let writes = side == turn.writer || self.settings().is_both_ways;
             if let Some(found) = LinkSideRow::read(self.on(side)).await?.filter(|it| it.is_open != writes) {
@@ -161,7 +162,7 @@ impl Link<'_> {
                 };
                 self.record_comparison(None).await?;
                 let name = escape_identifier(&self.on(side).address.dbname);
-                let error = CtlError::new(format!("{} {why}", self.label(side)));
+                let error = LinkError::new(format!("{} {why}", self.label(side)));
                 return Err(error.next(format!("ALTER DATABASE {name} CONNECTION LIMIT {limit}")));
             }
         }
@@ -169,7 +170,7 @@ impl Link<'_> {
     }
 
     /// Adds whether the changes of each publisher arrive.
-    async fn examine_streams(&self, publishers: &[LinkSide], entry: &mut LinkEntry) -> Result<(), CtlError> {
+    async fn examine_streams(&self, publishers: &[LinkSide], entry: &mut LinkEntry) -> Result<(), LinkError> {
         let (tables, mut state, mut lag) = (self.both_tables().await?, LinkStateWord::Streaming, Duration::ZERO);
         for from in publishers.iter().copied() {
             let (mark, began) = (self.mark(from).await?, Instant::now());
@@ -198,7 +199,7 @@ impl Link<'_> {
         Ok(())
     }
 
-    async fn examine(&self, turn: &LinkTurn, entry: &mut LinkEntry) -> Result<(), CtlError> {
+    async fn examine(&self, turn: &LinkTurn, entry: &mut LinkEntry) -> Result<(), LinkError> {
         self.unfinished(turn).map_or(Ok(()), Err)?;
         self.check_source().await?;
         entry.problems.extend(self.check_limits(turn).await.err().iter().map(remark));
@@ -245,7 +246,7 @@ impl Link<'_> {
         Ok(())
     }
 
-    pub(super) async fn entry(&self) -> Result<LinkEntry, CtlError> {
+    pub(super) async fn entry(&self) -> Result<LinkEntry, LinkError> {
         let turn = self.pair.read().await?;
         let side = |side| LinkSideEntry {
             name: self.label(side).to_owned(),
@@ -276,7 +277,7 @@ impl Link<'_> {
 }
 
 /// Runs `link list`.
-pub(crate) async fn list<'a>(target: &'a TargetCluster<'a>) -> Result<(LinkList, Exit), CtlError> {
+pub async fn list<'a>(target: &'a TargetCluster<'a>) -> Result<(LinkList, Exit), LinkError> {
     let mut list = LinkList { cluster: target.end.name.clone(), links: Vec::new(), remarks: Vec::new() };
     let mut unread = Vec::new();
     // The limit of a database whose drop was interrupted is -2.
@@ -284,11 +285,9 @@ pub(crate) async fn list<'a>(target: &'a TargetCluster<'a>) -> Result<(LinkList,
         "SELECT datname::text FROM pg_database WHERE datallowconn AND NOT datistemplate AND datconnlimit <> -2";
     for name in target.server.texts(&format!("{databases} ORDER BY 1")).await? {
         let found = LinkSideRow::read(&target.server.beside(&name)).await;
-        unread.extend(found.as_ref().err().map(|error| format!("A link may be missing here: {}", described(error))));
+        unread.extend(found.as_ref().err().map(|error| format!("A link may be missing here: {error}")));
         match found.unwrap_or_default() {
-            Some(side) if side.is_target => {
-                list.links.push(target.link(&name, &SourceArgs::default()).await?.entry().await?)
-            }
+            Some(side) if side.is_target => list.links.push(target.link(&name).await?.entry().await?),
             Some(side) => {
                 list.remarks.push(format!("Database {name} is the source of a link of cluster {}.", side.cluster))
             }

@@ -3,9 +3,9 @@
 use postgres_protocol::escape::escape_identifier;
 
 use super::Link;
-use super::database::described;
+use super::error::LinkError;
 use super::record::{FORCED_TURN, LinkSideRow};
-use crate::{CtlError, Exit};
+use pgherd_answers::exit::Exit;
 use pgherd_cluster::link::LinkSide::{self, Source, Target};
 use pgherd_cluster::link::{LinkPhase, LinkTurn};
 use pgherd_operations::link::turns::TurnStore as _;
@@ -23,7 +23,7 @@ impl Link<'_> {
     }
 
     /// Fails if the end of the link would lose rows, or leave a slot or two closed sides.
-    async fn check_removal(&self, turn: &LinkTurn, has_source: bool) -> Result<(), CtlError> {
+    async fn check_removal(&self, turn: &LinkTurn, has_source: bool) -> Result<(), LinkError> {
         if !matches!(turn.phase, LinkPhase::Creating | LinkPhase::Copying) {
             self.unfinished(turn).map_or(Ok(()), Err)?;
         }
@@ -34,14 +34,14 @@ impl Link<'_> {
         self.check_source().await?;
         let publishers = self.publishers(turn);
         if !self.secrets.kept.is_empty() {
-            return Err(CtlError::new("a repair still has to put rows back").next(self.repair_advice(&publishers)));
+            return Err(LinkError::new("a repair still has to put rows back").next(self.repair_advice(&publishers)));
         }
         // Changes on their way exist on one side only.
         if publishers.len() > 1 { self.catch_up(&publishers).await } else { Ok(()) }
     }
 
     /// Drops the schema of a side. Returns how to open it, if it is closed.
-    async fn remove_side(&self, side: LinkSide) -> Result<Option<String>, CtlError> {
+    async fn remove_side(&self, side: LinkSide) -> Result<Option<String>, LinkError> {
         let (database, name) = (self.on(side), &self.object);
         let closed = LinkSideRow::read(database).await?.filter(|found| !found.is_open);
         if database.facts().await?.is_superuser {
@@ -58,8 +58,8 @@ impl Link<'_> {
 }
 
 /// Runs `link drop`. The target's state goes last, so that the command can be repeated.
-pub(crate) async fn run(link: &Link<'_>, is_forced: bool) -> Result<Exit, CtlError> {
-    let (turn, session, source) = (link.pair.read().await?, link.session, link.label(Source));
+pub async fn run(link: &Link<'_>, is_forced: bool) -> Result<Exit, LinkError> {
+    let (turn, operator, source) = (link.pair.read().await?, link.operator, link.label(Source));
     let found = link.source_record().await.map(|found| found.filter(|side| side.id == link.pair.id));
     let publishers = link.publishers(&turn);
     let is_unused = matches!(turn.phase, LinkPhase::Creating | LinkPhase::Copying);
@@ -73,7 +73,7 @@ pub(crate) async fn run(link: &Link<'_>, is_forced: bool) -> Result<Exit, CtlErr
     if !link.confirm(&format!("end link {}{back}", link.dbname)).await? {
         return Ok(Exit::Done);
     }
-    session.terms(&link.target.end.view, Vec::new()).await?;
+    operator.record_change(&link.target.end.view).await?;
     let mut notes = Vec::new();
     if let Ok(Some(side)) = &found {
         link.remove_stream(Source).await?;
@@ -100,8 +100,8 @@ pub(crate) async fn run(link: &Link<'_>, is_forced: bool) -> Result<Exit, CtlErr
     if is_forced && publishers.len() > 1 {
         notes.push("Changes that had not arrived are on one side only.".to_owned());
     }
-    session.result(&format!("Link {} is dropped.", link.dbname))?;
-    notes.iter().try_for_each(|note| session.result(note))?;
+    operator.result(&format!("Link {} is dropped.", link.dbname))?;
+    notes.iter().try_for_each(|note| operator.result(note))?;
     let (Err(error), false) = (found, link.is_copy) else { return Ok(Exit::Done) };
     let name = &link.object;
     let subscription = publishers.contains(&Target).then(|| {
@@ -111,7 +111,7 @@ pub(crate) async fn run(link: &Link<'_>, is_forced: bool) -> Result<Exit, CtlErr
         true => "there",
         false => "open it from another database with ALTER DATABASE and CONNECTION LIMIT -1; then in it",
     };
-    let left = CtlError::new(format!("{source} still has its part, which may keep WAL")).because(described(&error));
+    let left = LinkError::new(format!("{source} still has its part, which may keep WAL")).because(error);
     Err(left.with_exit(Exit::Partly).next(format!(
         "{place}: {}{}",
         subscription.unwrap_or_default(),

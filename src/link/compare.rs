@@ -12,9 +12,10 @@ use tokio::time::Instant;
 
 use super::Link;
 use super::database::LinkDatabase;
+use super::error::LinkError;
 use super::tables::{LinkTable, LinkTables};
-use crate::{CtlError, Exit};
 use pgherd_answers::documents::{LinkComparison, RowDifference, TableDifference};
+use pgherd_answers::exit::Exit;
 use pgherd_answers::view::copied;
 use pgherd_cluster::copying::CopyProgress;
 use pgherd_cluster::link::LinkSide::{self, Source, Target};
@@ -76,7 +77,7 @@ pub(super) struct ComparedTable {
 type HashedRow = (i64, String, i64);
 
 /// Fetches more rows of the cursor if none is left. A cursor that has ended is not asked again.
-async fn refill(side: &LinkDatabase, (rows, has_ended): &mut (VecDeque<HashedRow>, bool)) -> Result<(), CtlError> {
+async fn refill(side: &LinkDatabase, (rows, has_ended): &mut (VecDeque<HashedRow>, bool)) -> Result<(), LinkError> {
     if rows.is_empty() && !*has_ended {
         rows.extend(side.parsed::<HashedRow>(&side.slowly(&format!("FETCH {BATCH} FROM found")).await?)?);
         *has_ended = rows.len() < BATCH;
@@ -97,12 +98,12 @@ impl WorkMeter {
     }
 
     /// Describes the progress in bytes with the time left, and prints that now and then.
-    pub(super) fn tell(&mut self, link: &Link<'_>, what: &str, done: u64, total: u64) -> Result<String, CtlError> {
+    pub(super) fn tell(&mut self, link: &Link<'_>, what: &str, done: u64, total: u64) -> Result<String, LinkError> {
         let progress = CopyProgress::measured(*self.first.get_or_insert(done), done, total, self.began.elapsed(), true);
         let text = format!("{what}: {}", copied(&progress.unwrap_or_default()));
         if self.reported.elapsed() >= REPORT_INTERVAL {
             self.reported = Instant::now();
-            link.session.message(&text)?;
+            link.operator.message(&text)?;
         }
         Ok(text)
     }
@@ -110,7 +111,7 @@ impl WorkMeter {
 
 impl Link<'_> {
     /// The keys whose rows differed at one time.
-    async fn suspects(&self, pair: [&LinkTable; 2], bytes: u64) -> Result<BTreeSet<String>, CtlError> {
+    async fn suspects(&self, pair: [&LinkTable; 2], bytes: u64) -> Result<BTreeSet<String>, LinkError> {
         let mask = (bytes / BUCKET_BYTES).next_power_of_two().min(MAX_BUCKETS) - 1;
         let sums = async |side: LinkSide| {
             let (key, row, table) = (pair[side].key_hash(), pair[side].row_hash(), pair[side].aliased());
@@ -161,10 +162,9 @@ impl Link<'_> {
         pair: [&LinkTable; 2],
         bytes: u64,
         publishers: &[LinkSide],
-    ) -> Result<ComparedTable, CtlError> {
+    ) -> Result<ComparedTable, LinkError> {
         let suspects = Box::pin(self.suspects(pair, bytes)).await.map_err(|error| {
-            let failed =
-                CtlError::new(format!("cannot compare table {}", pair[Source].shown())).with_exit(error.exit());
+            let failed = LinkError::new(format!("cannot compare table {}", pair[Source].shown())).with_exit(error.exit);
             failed.because(error).next("correct that, and repeat the command")
         })?;
         let mut found = ComparedTable { is_incomplete: suspects.len() > MAX_KEYS, ..ComparedTable::default() };
@@ -202,14 +202,14 @@ impl Link<'_> {
         &self,
         tables: &'t [LinkTables; 2],
         publishers: &[LinkSide],
-    ) -> Result<Vec<([&'t LinkTable; 2], u64)>, CtlError> {
+    ) -> Result<Vec<([&'t LinkTable; 2], u64)>, LinkError> {
         for from in publishers {
             self.check_tables(tables, *from).await?;
         }
         let sizes = self.sizes(publishers[0]).await?;
         let pair = |name: &String| {
             let pair = LinkSide::BOTH.map(|side| &tables[side][name]);
-            let unlike = CtlError::new(format!("table {name} has different columns or keys on the two sides"));
+            let unlike = LinkError::new(format!("table {name} has different columns or keys on the two sides"));
             let size = sizes.get(name).copied().unwrap_or(0);
             if pair[Source].is_like(pair[Target]) { Ok((pair, size)) } else { Err(unlike.next("make them equal")) }
         };
@@ -218,7 +218,7 @@ impl Link<'_> {
 
     /// By side, what must stay the same for a comparison to hold: the timeline, and the columns of the link's tables.
     /// Each side computes the values of a new or changed column for itself.
-    pub(super) async fn basis(&self) -> Result<[String; 2], CtlError> {
+    pub(super) async fn basis(&self) -> Result<[String; 2], LinkError> {
         let query = format!(
             "SELECT concat_ws(' ', left(pg_walfile_name(pg_current_wal_lsn()), 8), count(*), sum(xmin::text::int8)) \
              FROM pg_attribute WHERE attnum > 0 AND attrelid IN ( \
@@ -231,14 +231,14 @@ impl Link<'_> {
     }
 
     /// Records the [`Self::basis`] at the beginning of a comparison that found no difference. `None`: rows may differ.
-    pub(super) async fn record_comparison(&self, basis: Option<[String; 2]>) -> Result<(), CtlError> {
+    pub(super) async fn record_comparison(&self, basis: Option<[String; 2]>) -> Result<(), LinkError> {
         self.settings.borrow_mut().compared.clone_from(&basis);
         self.patch(&serde_json::json!({"compared": basis})).await
     }
 }
 
 /// Runs `link compare`.
-pub(crate) async fn run(link: &Link<'_>) -> Result<(LinkComparison, Exit), CtlError> {
+pub async fn run(link: &Link<'_>) -> Result<(LinkComparison, Exit), LinkError> {
     let publishers = link.streaming().await?;
     let (basis, tables) = (link.basis().await?, link.both_tables().await?);
     let pairs = link.pairs(&tables, &publishers).await?;
@@ -246,7 +246,7 @@ pub(crate) async fn run(link: &Link<'_>) -> Result<(LinkComparison, Exit), CtlEr
     let (mut meter, mut done, mut differences) = (WorkMeter::new(), 0, Vec::new());
     let total = pairs.iter().map(|(_, bytes)| bytes).sum();
     for (pair, bytes) in &pairs {
-        let _progress = link.session.progress(&meter.tell(link, "Comparing", done, total)?);
+        let _progress = link.operator.progress(&meter.tell(link, "Comparing", done, total)?);
         let found = link.compare_table(*pair, *bytes, &publishers).await?;
         done += bytes;
         let row = |(key, lacking): (&String, &Option<LinkSide>)| RowDifference {

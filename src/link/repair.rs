@@ -11,13 +11,12 @@ use serde_json::{Map, json};
 use super::blockers::Blockers;
 use super::compare::WorkMeter;
 use super::database::{LinkDatabase, filled};
+use super::error::{LinkError, Look};
 use super::record::{KeptRow, LinkSecrets};
 use super::rows::RowValues;
 use super::tables::{LinkTable, LinkTables, oids};
 use super::{Link, cancellable};
-use crate::change::own_run::PhaseError;
-use crate::change::waiter::{Look, Waiter};
-use crate::{CtlError, Exit};
+use pgherd_answers::exit::Exit;
 use pgherd_answers::view::counted;
 use pgherd_cluster::link::LinkSide;
 use pgherd_cluster::operations::order::Order;
@@ -25,6 +24,7 @@ use pgherd_io::files;
 use pgherd_operations::link::LinkPorts;
 use pgherd_operations::link::repair::{RepairPhase, RowRepair};
 use pgherd_operations::record::RunRecord;
+use pgherd_operations::waiter::Waiter;
 
 /// The rows that are held in memory at once.
 const BATCH: usize = 500;
@@ -79,7 +79,7 @@ struct Repairing<'a> {
 
 impl Repairing<'_> {
     /// Begins a transaction that deletes these rows, and saves them. The caller commits it.
-    async fn remove(&mut self, side: LinkSide, table: &LinkTable, keys: &[String]) -> Result<(), CtlError> {
+    async fn remove(&mut self, side: LinkSide, table: &LinkTable, keys: &[String]) -> Result<(), LinkError> {
         let (writer, origin) = (&self.writers[side], &self.link.object);
         let create = format!(
             "SELECT pg_replication_origin_create('{origin}') WHERE pg_replication_origin_oid('{origin}') IS NULL"
@@ -92,7 +92,7 @@ impl Repairing<'_> {
             let rows = writer.delete(table, keys).await?;
             self.saved.add(writer.label(), table, &rows).map_err(|error| {
                 let text = format!("cannot save rows in {}, so they stay", self.saved.path.display());
-                CtlError::new(text).because(error).next("name another file with --save")
+                LinkError::new(text).because(error).next("name another file with --save")
             })?;
         }
         Ok(())
@@ -100,7 +100,7 @@ impl Repairing<'_> {
 
     /// In a two-way link, the kept side's row makes room for the other's, and must return afterwards. The target stores
     /// it until then.
-    async fn remember(&mut self, tables: &LinkTables, blockers: &Blockers) -> Result<(), CtlError> {
+    async fn remember(&mut self, tables: &LinkTables, blockers: &Blockers) -> Result<(), LinkError> {
         let kept = &mut self.secrets.kept;
         let known = BTreeSet::from_iter(kept.iter().map(|row| (row.table.clone(), row.key.clone())));
         for (name, table) in tables {
@@ -114,7 +114,7 @@ impl Repairing<'_> {
         self.link.on(LinkSide::Target).define_quietly(&self.secrets.statement()).await
     }
 
-    async fn put_back(&mut self, tables: &[LinkTables; 2]) -> Result<(), CtlError> {
+    async fn put_back(&mut self, tables: &[LinkTables; 2]) -> Result<(), LinkError> {
         let kept = std::mem::take(&mut self.secrets.kept);
         for side in [self.keep, self.keep.other()] {
             for (name, table) in &tables[side] {
@@ -131,7 +131,7 @@ impl Repairing<'_> {
         self.link.on(LinkSide::Target).define_quietly(&self.secrets.statement()).await
     }
 
-    async fn unblock(&mut self) -> Result<(), CtlError> {
+    async fn unblock(&mut self) -> Result<(), LinkError> {
         let (link, tables, publishers) = (self.link, self.link.both_tables().await?, self.publishers.clone());
         link.pairs(&tables, &publishers).await?;
         // The kept side's changes come first, so that its rows are absent for the shortest time.
@@ -165,7 +165,7 @@ impl Repairing<'_> {
 
     /// Names the foreign keys that removed rows may have broken: the other rows of a transaction arrive without them.
     /// Returns whether there is one.
-    async fn warn_of_orphans(&self) -> Result<bool, CtlError> {
+    async fn warn_of_orphans(&self) -> Result<bool, LinkError> {
         let (side, tables, mut is_found) = (self.link.on(self.keep), self.link.tables(self.keep).await?, false);
         let changed = oids(self.saved.tables.iter().filter_map(|name| tables.get(name)));
         let keys: Vec<(u32, String, String)> = side.value(&filled(include_str!("orphans.sql"), &[&changed])).await?;
@@ -177,19 +177,19 @@ impl Repairing<'_> {
                 None => "could not be checked".to_owned(),
             };
             is_found = true;
-            self.link.session.warn(&format!("foreign key {name} of table {} {state}", table.shown()))?;
+            self.link.operator.warn(&format!("foreign key {name} of table {} {state}", table.shown()))?;
         }
         Ok(is_found)
     }
 
-    async fn overwrite(&mut self, record: &RunRecord) -> Result<(), CtlError> {
+    async fn overwrite(&mut self, record: &RunRecord) -> Result<(), LinkError> {
         let (link, other) = (self.link, self.keep.other());
         let (basis, tables) = (link.basis().await?, link.both_tables().await?);
         let pairs = link.pairs(&tables, &self.publishers).await?;
         let (mut meter, mut done, total) = (WorkMeter::new(), 0, pairs.iter().map(|(_, bytes)| bytes).sum());
         (self.is_equal, self.undecided) = (true, 0);
         for (pair, bytes) in pairs {
-            let _progress = link.session.progress(&meter.tell(link, "Comparing", done, total)?);
+            let _progress = link.operator.progress(&meter.tell(link, "Comparing", done, total)?);
             done += bytes;
             loop {
                 let found = link.compare_table(pair, bytes, &self.publishers).await?;
@@ -218,13 +218,13 @@ impl Repairing<'_> {
 }
 
 impl LinkPorts<RepairPhase, bool> for Repairing<'_> {
-    type Error = PhaseError;
+    type Error = LinkError;
 
-    async fn look(&mut self) -> Result<bool, PhaseError> {
+    async fn look(&mut self) -> Result<bool, LinkError> {
         Ok(self.is_equal)
     }
 
-    async fn take(&mut self, phase: RepairPhase, record: &RunRecord) -> Result<(), PhaseError> {
+    async fn take(&mut self, phase: RepairPhase, record: &RunRecord) -> Result<(), LinkError> {
         match phase {
             RepairPhase::Unblock => cancellable(record, self.unblock()).await,
             RepairPhase::Overwrite => cancellable(record, self.overwrite(record)).await,
@@ -233,23 +233,23 @@ impl LinkPorts<RepairPhase, bool> for Repairing<'_> {
 }
 
 /// Runs `link repair`.
-pub(crate) async fn run(link: &Link<'_>, keep: &str, save: Option<&Path>) -> Result<Exit, CtlError> {
+pub async fn run(link: &Link<'_>, keep: &str, save: Option<&Path>) -> Result<Exit, LinkError> {
     let publishers = link.streaming().await?;
     let Some(keep) = publishers.iter().copied().find(|side| link.label(*side) == keep) else {
-        let error = CtlError::usage(format!("--keep: {keep} is no side of the link that accepts writes"));
+        let error = LinkError::usage(format!("--keep: {keep} is no side of the link that accepts writes"));
         return Err(error.next(link.repair_advice(&publishers)));
     };
     let (kept, other) = (link.label(keep), link.label(keep.other()));
     if !link.on(keep.other()).facts().await?.is_superuser {
-        let error = CtlError::new(format!("only a superuser can write rows on {other} without firing its triggers"));
+        let error = LinkError::new(format!("only a superuser can write rows on {other} without firing its triggers"));
         return Err(error
             .with_exit(Exit::Denied)
             .next(format!("{} --from URI_OF_A_SUPERUSER", link.command("refresh"))));
     }
-    let usual = || format!("{}-{}.jsonl", link.object, link.session.now().strftime("%Y%m%d-%H%M%S")).into();
+    let usual = || format!("{}-{}.jsonl", link.object, link.operator.now().strftime("%Y%m%d-%H%M%S")).into();
     let path = save.map_or_else(usual, Path::to_owned);
     if path.symlink_metadata().is_ok() {
-        return Err(CtlError::usage(format!("{} exists already", path.display())).next("name a new file with --save"));
+        return Err(LinkError::usage(format!("{} exists already", path.display())).next("name a new file with --save"));
     }
     if !link.confirm(&format!("replace the differing rows of {other} by those of {kept}")).await? {
         return Ok(Exit::Done);
@@ -268,14 +268,14 @@ pub(crate) async fn run(link: &Link<'_>, keep: &str, save: Option<&Path>) -> Res
         is_equal: false,
     };
     let run = link.begin(&Order::RepairLink { link: link.dbname.clone() }).await?;
-    let end = run.carry_out(RowRepair(&mut ports)).await;
+    let end = link.carry_out(&run, RowRepair(&mut ports)).await;
     if ports.saved.count > 0 {
-        link.session.result(&format!("The removed rows are in {}.", ports.saved.path.display()))?;
+        link.operator.result(&format!("The removed rows are in {}.", ports.saved.path.display()))?;
     }
     let end = end?;
-    link.session.result(&format!("Repaired {}. No row differs now.", counted(ports.repaired, "row")))?;
+    link.operator.result(&format!("Repaired {}. No row differs now.", counted(ports.repaired, "row")))?;
     if ports.undecided > 0 {
-        link.session.warn(&format!("{} changed too often to be compared", counted(ports.undecided, "row")))?;
+        link.operator.warn(&format!("{} changed too often to be compared", counted(ports.undecided, "row")))?;
     }
     Ok(if ports.publishers.len() > 1 && ports.warn_of_orphans().await? { Exit::Warning } else { end })
 }

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use super::Link;
 use super::database::text_array;
+use super::error::{LinkError, Look};
 use super::obstacles::LinkObstacle;
 use super::record::Risk;
-use crate::CtlError;
-use crate::change::waiter::{Look, Waiter};
 use pgherd_cluster::link::APPLICATION;
 use pgherd_cluster::link::LinkSide;
+use pgherd_operations::waiter::Waiter;
 
 /// The end of a query for the other sessions. Another role than a superuser may not see their `backend_type`.
 const SESSIONS: &str = "FROM pg_stat_activity JOIN pg_roles r ON r.oid = usesysid WHERE datname = current_database() \
@@ -29,7 +29,7 @@ const END_INTERVAL: Duration = Duration::from_millis(5);
 
 impl Link<'_> {
     /// Those of the sessions and transactions of the writer.
-    pub(super) async fn session_obstacles(&self, writer: LinkSide) -> Result<Vec<LinkObstacle>, CtlError> {
+    pub(super) async fn session_obstacles(&self, writer: LinkSide) -> Result<Vec<LinkObstacle>, LinkError> {
         let (old, new) = (self.on(writer), self.on(writer.other()));
         let others = format!("{SESSIONS} AND application_name <> '{APPLICATION}'");
         let mut found = self.subscription_obstacles(writer, "would go on writing to the closed database").await?;
@@ -65,7 +65,7 @@ impl Link<'_> {
     }
 
     /// Ends the sessions of a closed side, and sees them gone.
-    pub(super) async fn end_sessions(&self, side: LinkSide) -> Result<(), CtlError> {
+    pub(super) async fn end_sessions(&self, side: LinkSide) -> Result<(), LinkError> {
         let (database, unwanted) = (self.on(side), self.unwanted_sessions());
         let logins: Vec<i32> = database.value(&format!("ARRAY({LOGINS})")).await?;
         let look = async || {
@@ -73,17 +73,17 @@ impl Link<'_> {
                 !logins.is_empty() && database.has(&format!("{LOGINS} AND pid = ANY (ARRAY{logins:?})")).await?;
             let ended = database.texts(&format!("SELECT pid::text, pg_terminate_backend(pid) {unwanted}")).await?;
             let error =
-                CtlError::new(format!("some sessions of {} do not end: {}", database.label(), ended.join(", ")));
+                LinkError::new(format!("some sessions of {} do not end: {}", database.label(), ended.join(", ")));
             Ok(if has_login || !ended.is_empty() { Look::NotYet(Err(error)) } else { Look::Done(()) })
         };
         Waiter::every(END_INTERVAL).until(END_LIMIT, look).await
     }
 
     /// Fails if a closed side can still commit.
-    pub(super) async fn check_silence(&self, side: LinkSide) -> Result<(), CtlError> {
+    pub(super) async fn check_silence(&self, side: LinkSide) -> Result<(), LinkError> {
         if !self.on(side).has(&format!("{PREPARED} UNION ALL SELECT '' {}", self.unwanted_sessions())).await? {
             return Ok(());
         }
-        Err(CtlError::new(format!("{} has a new session of a superuser, or a prepared transaction", self.label(side))))
+        Err(LinkError::new(format!("{} has a new session of a superuser, or a prepared transaction", self.label(side))))
     }
 }

@@ -1,4 +1,4 @@
-//! Runs SQL for `pgherdctl query`: sends the text unchanged and returns all results.
+//! Runs SQL for `pgherdctl` and its links: sends the text unchanged and returns all results.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -11,8 +11,10 @@ use tokio_postgres::fallible_iterator::FallibleIterator;
 use pgherd_postgres::client::limits;
 use pgherd_postgres::client::wire::{ServerError, WireConnection, WireError, columns};
 
-use super::libpq::DatabaseLogin;
+use login::DatabaseLogin;
 use pgherd_answers::render::psycopg::Value;
+
+pub mod login;
 
 /// Time limit for a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -20,7 +22,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Settings for a superuser. They keep secrets out of the server's log, of `pg_stat_statements`, and of
 /// `pg_stat_activity`, which shows the last statement as long as the connection is open. Older servers do not have all
 /// settings for samples.
-pub(crate) const QUIET_SESSION: [&str; 7] = [
+pub const QUIET_SESSION: [&str; 7] = [
     "SET track_activities = off",
     "SET log_statement = 'none'",
     "SET log_min_duration_statement = -1",
@@ -88,7 +90,7 @@ pub struct QueryConnection {
 
 impl QueryConnection {
     /// Connects for pgherd's own statements, on which the settings of the database and the role then have no effect.
-    pub(crate) async fn open_guarded(login: &DatabaseLogin, more_options: &str) -> Result<Self, SqlError> {
+    pub async fn open_guarded(login: &DatabaseLogin, more_options: &str) -> Result<Self, SqlError> {
         let mut login = login.clone();
         let given = String::from_iter(login.parameters.extract_if(.., |(name, _)| name == "options").map(|it| it.1));
         // The last value of a setting counts.

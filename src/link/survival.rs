@@ -4,14 +4,13 @@ use std::time::Duration;
 
 use super::Link;
 use super::ends::ClusterEnd;
+use super::error::{LinkError, Look};
 use super::obstacles::LinkObstacle;
 use super::stream::SYNCHRONISES_SLOTS;
-use crate::CtlError;
-use crate::change::waiter::{Look, Waiter};
-use crate::gather::server_health;
 use pgherd_api::server_health::LogicalSlot;
 use pgherd_cluster::Member;
 use pgherd_cluster::link::LinkSide;
+use pgherd_operations::waiter::Waiter;
 
 /// How long a new slot may take to reach the standbys. They look for one at least every 30 s.
 const SLOT_LIMIT: Duration = Duration::from_secs(120);
@@ -26,7 +25,7 @@ fn candidates<'e>(end: &'e ClusterEnd<'_>) -> impl Iterator<Item = &'e Member> {
 }
 
 /// Checks the standbys, the synchronous mode and, for a publisher, the synchronisation of slots.
-async fn of_cluster(end: &ClusterEnd<'_>, publishes: bool) -> Result<Option<Weakness>, CtlError> {
+async fn of_cluster(end: &ClusterEnd<'_>, publishes: bool) -> Result<Option<Weakness>, LinkError> {
     let weakness = |why: &str, words: &str| {
         let (verb, options) = words.split_once(' ').unwrap_or((words, ""));
         Ok(Some((why.to_owned(), end.command(format!("{verb} {} {options}", end.name).trim_end()))))
@@ -49,7 +48,7 @@ async fn of_cluster(end: &ClusterEnd<'_>, publishes: bool) -> Result<Option<Weak
     }
     let awaited: String = leader.value("current_setting('synchronized_standby_slots')").await?;
     let is_awaited = |slot: String| awaited.split(',').any(|name| name.trim() == slot);
-    let reports = server_health::ask(&end.context, &end.view).await?;
+    let reports = end.access.reports(&end.view).await?;
     let is_idle = |it: &Member| matches!(reports.get(&it.name), Some(Ok(it)) if it.health.syncs_slots == Some(false));
     if !end.view.sync.voters.iter().all(|name| is_awaited(name.slot_name())) || candidates(end).any(is_idle) {
         let settings =
@@ -65,8 +64,8 @@ impl Link<'_> {
         &self,
         end: &ClusterEnd<'_>,
         counts: impl Fn(&Member) -> bool,
-    ) -> Result<Option<String>, CtlError> {
-        let reports = server_health::ask(&end.context, &end.view).await?;
+    ) -> Result<Option<String>, LinkError> {
+        let reports = end.access.reports(&end.view).await?;
         let is_usable = |it: &LogicalSlot| it.name == self.object && !it.is_temporary && it.invalidation.is_none();
         let has_slot = |member: &&Member| matches!(reports.get(&member.name), Some(Ok(it)) if it.health.logical_slots.iter().flatten().any(is_usable));
         Ok(candidates(end).find(|member| counts(member) && !has_slot(member)).map(|member| member.name.to_string()))
@@ -77,7 +76,7 @@ impl Link<'_> {
         &self,
         (side, end): (LinkSide, &ClusterEnd<'_>),
         publishers: &[LinkSide],
-    ) -> Result<Option<Weakness>, CtlError> {
+    ) -> Result<Option<Weakness>, LinkError> {
         let (settings, publishes, refresh) = (self.settings(), publishers.contains(&side), self.command("refresh"));
         if let Some(found) = of_cluster(end, publishes).await? {
             return Ok(Some(found));
@@ -99,26 +98,26 @@ impl Link<'_> {
     }
 
     /// Fails if a member of the target could not serve the database after a failover.
-    pub(super) async fn check_members(&self) -> Result<(), CtlError> {
+    pub(super) async fn check_members(&self) -> Result<(), LinkError> {
         let Some(lack) = self.on(LinkSide::Target).unfit_server().await? else { return Ok(()) };
-        let error = CtlError::new(format!("not every member of {} can serve the database", self.target.end.name));
+        let error = LinkError::new(format!("not every member of {} can serve the database", self.target.end.name));
         Err(error.because(lack).next("install that on every member; after a new locale, restart PostgreSQL"))
     }
 
     /// Tells what a new slot on this side costs.
-    pub(super) async fn warn_of_restarts(&self, from: LinkSide) -> Result<(), CtlError> {
+    pub(super) async fn warn_of_restarts(&self, from: LinkSide) -> Result<(), LinkError> {
         let has_standby = self.cluster(from).is_some_and(|end| candidates(end).next().is_some());
         if !has_standby || self.on(from).facts().await?.version >= SYNCHRONISES_SLOTS {
             return Ok(());
         }
         let label = self.label(from);
-        self.session.warn(&format!(
+        self.operator.warn(&format!(
             "the standbys of {label} will restart to get the slot; for some seconds, none is synchronous"
         ))
     }
 
     /// Writes on both sides need two clusters that survive a failover.
-    pub(super) async fn survival_obstacles(&self) -> Result<Vec<LinkObstacle>, CtlError> {
+    pub(super) async fn survival_obstacles(&self) -> Result<Vec<LinkObstacle>, LinkError> {
         let mut found = Vec::new();
         for (side, end) in LinkSide::BOTH.into_iter().filter_map(|side| Some((side, self.cluster(side)?))) {
             if let Some((why, next)) = of_cluster(end, true).await? {
@@ -131,15 +130,15 @@ impl Link<'_> {
 
     /// Waits until the working standbys of a publisher have its slot, if they are to get it, and are synchronous as
     /// before. `is_unused`: no change so far is needed, and no subscriber advances the slot.
-    pub(super) async fn await_slot_copies(&self, from: LinkSide, is_unused: bool) -> Result<(), CtlError> {
+    pub(super) async fn await_slot_copies(&self, from: LinkSide, is_unused: bool) -> Result<(), LinkError> {
         let Some(before) = self.cluster(from) else { return Ok(()) };
-        let load = async || ClusterEnd::load(before.context.clone(), &before.name).await;
+        let load = async || ClusterEnd::load(before.access.clone()).await;
         // Otherwise the agents copy the slot, and restart the standbys for that.
         let is_synchronised = self.on(from).facts().await?.version >= SYNCHRONISES_SLOTS;
         if !before.settings().use_slots || (is_synchronised && of_cluster(&load().await?, true).await?.is_some()) {
             return Ok(());
         }
-        let _progress = self.session.progress(&format!("waiting until the standbys of {} have the slot", before.name));
+        let _progress = self.operator.progress(&format!("waiting until the standbys of {} have the slot", before.name));
         let counts =
             |member: &Member| before.view.member(&member.name).is_some_and(|it| it.runs_pgherd() && it.is_streaming());
         let confirms = "SELECT FROM pg_stat_replication WHERE sync_state IN ('sync', 'quorum') AND state = 'streaming'";
@@ -163,12 +162,12 @@ impl Link<'_> {
             }
             let doctor = now.command(&format!("doctor {}", now.name));
             let next = format!("end long transactions, and repeat the command; or see: {doctor}");
-            Ok(Look::NotYet(Err(CtlError::new(format!("after {} s, {why}", SLOT_LIMIT.as_secs())).next(next))))
+            Ok(Look::NotYet(Err(LinkError::new(format!("after {} s, {why}", SLOT_LIMIT.as_secs())).next(next))))
         };
         Waiter::every(SLOT_INTERVAL).until(SLOT_LIMIT, look).await
     }
 
-    async fn skip_changes(&self, from: LinkSide) -> Result<(), CtlError> {
+    async fn skip_changes(&self, from: LinkSide) -> Result<(), LinkError> {
         let advance = format!("SELECT FROM pg_replication_slot_advance('{}', pg_current_wal_flush_lsn())", self.object);
         self.on(from).run(&advance).await
     }

@@ -1,96 +1,104 @@
-//! Links: the statements behind `pgherdctl link`. `operations::link` decides on their order.
+//! Links: the statements behind `pgherdctl link`. `operations::link` decides on their order, and
+//! `ctl/commands/link` has the options, the questions and the terminal, behind the [`ports`].
 //!
 //! The owners of a database may be hostile. So no statement of a superuser reads or writes their tables directly (see
 //! [`rows`]), and their functions are out of action while a superuser creates the schema (see [`schema`]).
 
 use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::Arc;
 
 use postgres_protocol::escape::escape_literal;
 
-use crate::change::cluster_session::ClusterSession;
-use crate::change::own_run::{OwnRun, PhaseError};
-use crate::change::waiter::{Look, Waiter};
-use crate::log::CommandEvent;
-use crate::{CtlError, Exit};
+use pgherd_answers::exit::Exit;
 use pgherd_cluster::link::{LinkPhase, LinkSide, LinkTurn, object_name};
 use pgherd_cluster::operations::order::Order;
 use pgherd_config::backup::shell_quote;
 use pgherd_operations::link::turns::TurnStore as _;
+use pgherd_operations::procedure::Procedure;
 use pgherd_operations::record::RunRecord;
+use pgherd_operations::runner;
+use pgherd_operations::waiter::Waiter;
 
 mod blockers;
-pub(super) mod compare;
-pub(super) mod copy;
-pub(super) mod cutover;
+pub mod compare;
+pub mod copy;
+pub mod cutover;
 mod database;
-pub(super) mod ends;
+pub mod ends;
+mod error;
 mod obstacles;
 mod pgoutput;
-pub(super) mod record;
-pub(super) mod removal;
-pub(super) mod repair;
+pub mod ports;
+mod record;
+pub mod removal;
+pub mod repair;
 mod roles;
 mod rows;
 mod schema;
 mod sequences;
 mod sessions;
-pub(super) mod status;
+pub mod status;
 mod stream;
 mod survival;
 mod tables;
 
-use database::{DatabaseAddress, LinkDatabase, described, json_literal};
-use ends::{ClusterEnd, SourceArgs};
+use database::{DatabaseAddress, LinkDatabase, json_literal};
+use ends::ClusterEnd;
+pub use error::LinkError;
+use error::Look;
+use ports::{ClusterAccess, Operator};
 use record::{DatabasePair, FORCED_TURN, LinkSecrets, LinkSettings, LinkSideRow};
+pub use record::{Reopening, Risk};
 
 /// How long a server may take to notice that the last command has ended.
 const LOCK_LIMIT: std::time::Duration = std::time::Duration::from_secs(3);
 
 /// The cluster in which links are created.
-pub(super) struct TargetCluster<'a> {
-    session: &'a ClusterSession<'a>,
+pub struct TargetCluster<'a> {
+    operator: &'a dyn Operator,
     end: ClusterEnd<'a>,
     /// The agents' database.
     server: LinkDatabase,
 }
 
 impl<'a> TargetCluster<'a> {
-    pub(super) async fn open(session: &'a ClusterSession<'a>) -> Result<Self, CtlError> {
-        let end = ClusterEnd::load(session.context().clone(), session.cluster).await?;
-        Ok(Self { session, server: end.log_in().await?, end })
+    /// Reads the cluster, and logs in to its primary.
+    pub async fn open(operator: &'a dyn Operator, cluster: Rc<dyn ClusterAccess + 'a>) -> Result<Self, LinkError> {
+        let end = ClusterEnd::load(cluster).await?;
+        Ok(Self { operator, server: end.log_in().await?, end })
     }
 
     /// Keeps other commands from changing a link until the result is dropped, or the leader changes.
-    pub(super) async fn lock(&self, dbname: &str) -> Result<impl Sized + use<>, CtlError> {
+    pub async fn lock(&self, dbname: &str) -> Result<impl Sized + use<>, LinkError> {
         let holder = self.server.second();
         let lock = format!("pg_try_advisory_lock(hashtextextended({}, 0))", escape_literal(&object_name(dbname)));
         let busy = || {
             let next = self.end.command(&format!("op list {}", self.end.name));
-            CtlError::new(format!("another command is changing link {dbname}")).next(next)
+            LinkError::new(format!("another command is changing link {dbname}")).next(next)
         };
         let look = async || Ok(if holder.value(&lock).await? { Look::Done(()) } else { Look::NotYet(Err(busy())) });
         Waiter::default().until(LOCK_LIMIT, look).await?;
         Ok(holder)
     }
 
-    async fn has_database(&self, dbname: &str) -> Result<bool, CtlError> {
+    async fn has_database(&self, dbname: &str) -> Result<bool, LinkError> {
         self.server.has(&format!("SELECT FROM pg_database WHERE datname::text = {}", escape_literal(dbname))).await
     }
 
-    /// Reads a link from the target. `given`: another address of its source.
-    async fn find(&'a self, dbname: &str, given: &SourceArgs) -> Result<Option<Link<'a>>, CtlError> {
+    /// Reads a link from the target. The command may name another address of its source.
+    async fn find(&'a self, dbname: &str) -> Result<Option<Link<'a>>, LinkError> {
         let target = self.server.beside(dbname);
         let side = if self.has_database(dbname).await? { LinkSideRow::read(&target).await? } else { None };
         let Some(side) = side else { return Ok(None) };
         if !side.is_target {
-            let error = CtlError::new(format!("database {dbname} is the source of a link to {}", side.cluster));
+            let error = LinkError::new(format!("database {dbname} is the source of a link to {}", side.cluster));
             return Err(error.next(format!("give the commands for it to cluster {}", side.cluster)));
         }
         let mut settings: LinkSettings = target.value("SELECT settings FROM pgherd_link.state").await?;
         let mut secrets = LinkSecrets::read(&target).await?;
-        if given.is_given() {
-            settings.context.clone_from(&given.from_context);
-            secrets.source = given.keywords(self.session.context(), dbname).await?;
+        if let Some(given) = self.operator.source(dbname).await? {
+            (settings.context, secrets.source) = (given.context, given.keywords);
         }
         let mut link = self.assemble(side.id, target, settings, secrets).await;
         // A clone must not take the slot of the original, nor close its source.
@@ -103,9 +111,9 @@ impl<'a> TargetCluster<'a> {
     }
 
     /// Like [`Self::find`], for a link that must exist.
-    pub(super) async fn link(&'a self, dbname: &str, given: &SourceArgs) -> Result<Link<'a>, CtlError> {
-        self.find(dbname, given).await?.ok_or_else(|| {
-            let error = CtlError::new(format!("cluster {} has no link {dbname}", self.end.name));
+    pub async fn link(&'a self, dbname: &str) -> Result<Link<'a>, LinkError> {
+        self.find(dbname).await?.ok_or_else(|| {
+            let error = LinkError::new(format!("cluster {} has no link {dbname}", self.end.name));
             error.with_exit(Exit::NotFound).next(self.end.command(&format!("link list {}", self.end.name)))
         })
     }
@@ -118,26 +126,26 @@ impl<'a> TargetCluster<'a> {
         secrets: LinkSecrets,
     ) -> Link<'a> {
         let (dbname, named) = (target.address.dbname.clone(), (settings.context.as_deref(), &secrets.source));
-        let (address, source, unusable) = match ends::source(&self.end.context, named, &self.end.name, &dbname).await {
+        let (address, source, unusable) = match ends::source(self.operator, named, &self.end.name, &dbname).await {
             Ok((address, cluster)) => (address, cluster, None),
             Err(error) => {
                 let label = settings.context.clone().unwrap_or_default();
                 (
                     DatabaseAddress { label, servers: Vec::new(), ..target.address.clone() },
                     None,
-                    Some(described(&error)),
+                    Some(error.to_string()),
                 )
             }
         };
         let pair = DatabasePair { id, sides: [LinkDatabase::new(address), target] };
-        let (session, object, settings) = (self.session, object_name(&dbname), RefCell::new(settings));
-        Link { session, target: self, source, unusable, is_copy: false, dbname, object, pair, settings, secrets }
+        let (operator, object, settings) = (self.operator, object_name(&dbname), RefCell::new(settings));
+        Link { operator, target: self, source, unusable, is_copy: false, dbname, object, pair, settings, secrets }
     }
 }
 
 /// A link, as one command sees it.
-pub(super) struct Link<'a> {
-    session: &'a ClusterSession<'a>,
+pub struct Link<'a> {
+    operator: &'a dyn Operator,
     target: &'a TargetCluster<'a>,
     /// `None`: the source is no cluster of a context.
     source: Option<ClusterEnd<'a>>,
@@ -175,7 +183,10 @@ impl<'a> Link<'a> {
 
     /// The cut-over to this side.
     fn cutover_command(&self, to: LinkSide) -> String {
-        self.command("cutover") + [" --back", ""][to]
+        match to {
+            LinkSide::Source => self.command("cutover") + " --back",
+            LinkSide::Target => self.command("cutover"),
+        }
     }
 
     fn settings(&self) -> LinkSettings {
@@ -183,7 +194,7 @@ impl<'a> Link<'a> {
     }
 
     /// Stores only the settings that `change` changes.
-    async fn save(&self, change: impl FnOnce(&mut LinkSettings)) -> Result<(), CtlError> {
+    async fn save(&self, change: impl FnOnce(&mut LinkSettings)) -> Result<(), LinkError> {
         let before = serde_json::json!(self.settings());
         change(&mut self.settings.borrow_mut());
         let mut after = serde_json::json!(self.settings()).as_object().cloned().unwrap_or_default();
@@ -191,7 +202,7 @@ impl<'a> Link<'a> {
         self.patch(&after).await
     }
 
-    async fn patch(&self, settings: &impl serde::Serialize) -> Result<(), CtlError> {
+    async fn patch(&self, settings: &impl serde::Serialize) -> Result<(), LinkError> {
         let update = format!("UPDATE pgherd_link.state SET settings = settings || {}", json_literal(settings));
         self.on(LinkSide::Target).run(&update).await
     }
@@ -212,7 +223,7 @@ impl<'a> Link<'a> {
     }
 
     /// The source's record, of whichever link.
-    async fn source_record(&self) -> Result<Option<LinkSideRow>, CtlError> {
+    async fn source_record(&self) -> Result<Option<LinkSideRow>, LinkError> {
         let Some(why) = &self.unusable else {
             let next = "if its address or password has changed, add --from and --password-file to `link refresh`";
             let is_old = self.source.is_none() && !self.settings.borrow().servers[LinkSide::Source].is_empty();
@@ -220,12 +231,12 @@ impl<'a> Link<'a> {
                 .await
                 .map_err(|error| if is_old { error.next(next) } else { error });
         };
-        let error = CtlError::new(format!("the source of link {} cannot be used", self.dbname)).because(why.clone());
+        let error = LinkError::new(format!("the source of link {} cannot be used", self.dbname)).because(why.clone());
         Err(error.with_exit(Exit::Unreachable).next("correct that; `link drop --force` works without the source"))
     }
 
     /// Fails unless the source answers, and belongs to this link.
-    async fn check_source(&self) -> Result<LinkSideRow, CtlError> {
+    async fn check_source(&self) -> Result<LinkSideRow, LinkError> {
         let (why, first) = match self.source_record().await?.filter(|side| side.id == self.pair.id && !side.is_target) {
             Some(side) if side.turn != FORCED_TURN => return Ok(side),
             Some(_) => (
@@ -234,12 +245,12 @@ impl<'a> Link<'a> {
             ),
             None => ("does not know this link", "check its address and database; if it has lost its data"),
         };
-        let error = CtlError::new(format!("{} {why}", self.label(LinkSide::Source)));
+        let error = LinkError::new(format!("{} {why}", self.label(LinkSide::Source)));
         Err(error.next(format!("{first}: {} --force", self.command("drop"))))
     }
 
     /// The error for a link whose last change is not complete.
-    fn unfinished(&self, turn: &LinkTurn) -> Option<CtlError> {
+    fn unfinished(&self, turn: &LinkTurn) -> Option<LinkError> {
         let (what, next) = match turn.phase {
             LinkPhase::Streaming => return None,
             LinkPhase::Creating | LinkPhase::Copying => ("the copy", self.command("create")),
@@ -247,37 +258,43 @@ impl<'a> Link<'a> {
                 ("a cut-over", self.cutover_command(turn.writer))
             }
         };
-        Some(CtlError::new(format!("{what} of link {} is not complete", self.dbname)).next(next))
+        Some(LinkError::new(format!("{what} of link {} is not complete", self.dbname)).next(next))
     }
 
     /// Fails unless the link is meant to stream. Returns its publishers.
-    async fn streaming(&self) -> Result<Vec<LinkSide>, CtlError> {
+    async fn streaming(&self) -> Result<Vec<LinkSide>, LinkError> {
         let turn = self.pair.read().await?;
         self.unfinished(&turn).map_or(Ok(()), Err)?;
         self.check_source().await?;
-        let ended = || CtlError::new("the link has ended with --no-way-back").next(self.command("drop"));
+        let ended = || LinkError::new("the link has ended with --no-way-back").next(self.command("drop"));
         Some(self.publishers(&turn)).filter(|sides| !sides.is_empty()).ok_or_else(ended)
     }
 
     /// Asks whether to do `what`. `false`: it is a dry run.
-    async fn confirm(&self, what: &str) -> Result<bool, CtlError> {
-        let context = self.session.context();
-        if context.extended.dry_run {
-            return self.session.result(&format!("Would {what}")).map(|()| false);
+    async fn confirm(&self, what: &str) -> Result<bool, LinkError> {
+        match self.operator.is_dry_run() {
+            true => self.operator.result(&format!("Would {what}")).map(|()| false),
+            false => self.operator.confirm(what).await.map(|()| true),
         }
-        context.confirm(&format!("This will {what}. Continue?"), false).await?;
-        context.log.add(CommandEvent::Repeatable);
-        self.session.completed("a part of the work");
-        Ok(true)
     }
 
-    async fn begin(&self, order: &Order) -> Result<OwnRun<'a>, CtlError> {
-        OwnRun::open(self.session, order, &self.session.terms(&self.target.end.view, Vec::new()).await?).await
+    async fn begin(&self, order: &Order) -> Result<Arc<RunRecord>, LinkError> {
+        self.operator.begin(order, &self.target.end.view).await
+    }
+
+    /// Returns [`Exit::Done`] only if the procedure's postcondition holds.
+    async fn carry_out(
+        &self,
+        run: &RunRecord,
+        mut procedure: impl Procedure<Error = LinkError>,
+    ) -> Result<Exit, LinkError> {
+        let end = run.renewed_during(Box::pin(runner::run(&mut procedure, run, || true))).await;
+        self.operator.end(run, end).await
     }
 }
 
 /// Does the work of a phase, unless an operator cancels it.
-async fn cancellable(record: &RunRecord, work: impl Future<Output = Result<(), CtlError>>) -> Result<(), PhaseError> {
+async fn cancellable(record: &RunRecord, work: impl Future<Output = Result<(), LinkError>>) -> Result<(), LinkError> {
     let ended = record.cancellation().run_until_cancelled(Box::pin(work)).await;
-    Ok(ended.unwrap_or_else(|| Err(CtlError::new("cancelled")))?)
+    ended.unwrap_or_else(|| Err(LinkError::new("cancelled")))
 }

@@ -5,16 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::json;
 
 use super::compare::WorkMeter;
-use super::database::{described, listed};
-use super::ends::SourceArgs;
+use super::database::listed;
+use super::error::LinkError;
 use super::obstacles::LinkObstacle;
 use super::record::{LIMIT, LinkSecrets, LinkSettings, Risk, side_objects};
 use super::roles::{RoleItem, RolePlan};
 use super::status::some_of;
 use super::tables::{LinkTables, oids, uncarried};
 use super::{Link, TargetCluster, cancellable};
-use crate::change::own_run::PhaseError;
-use crate::{CtlError, Exit};
+use pgherd_answers::exit::Exit;
 use pgherd_answers::view::{bytes, counted};
 use pgherd_cluster::link::LinkPhase;
 use pgherd_cluster::link::LinkSide::{self, Source, Target};
@@ -35,17 +34,12 @@ const COUNTS_FAILURES: u32 = 150_000;
 /// The longest name of a database, in bytes.
 const MAX_NAME: usize = 63;
 
-/// The options of `link create` and `link refresh`.
-#[derive(Clone, Debug, clap::Args)]
-pub struct CopyArgs {
-    #[command(flatten)]
-    pub source: SourceArgs,
-    /// Do not carry the rows of this table, or of its partitions; can be repeated
-    #[arg(long, value_name = "TABLE")]
-    pub exclude: Vec<String>,
-    /// Go on despite this risk; can be repeated
-    #[arg(long, value_name = "RISK", value_enum, value_delimiter = ',')]
-    pub accept: Vec<Risk>,
+/// What `link create` and `link refresh` add to the settings of a link.
+pub struct CopyTerms<'a> {
+    /// The tables whose rows are not carried.
+    pub exclude: &'a [String],
+    /// The risks that the operator takes.
+    pub accept: &'a [Risk],
 }
 
 /// By table that the link does not carry yet: the side whose rows are copied.
@@ -66,7 +60,7 @@ struct LinkCopy<'a> {
 
 impl Link<'_> {
     /// Fails if a new table cannot be copied.
-    async fn new_tables(&self, tables: &[LinkTables; 2], publishers: &[LinkSide]) -> Result<NewTables, CtlError> {
+    async fn new_tables(&self, tables: &[LinkTables; 2], publishers: &[LinkSide]) -> Result<NewTables, LinkError> {
         let (mut found, mut obstacles) = (NewTables::new(), Vec::new());
         for name in BTreeSet::from_iter(publishers.iter().flat_map(|from| uncarried(tables, *from))) {
             let mut refuse = |text: String, next: &str| {
@@ -116,7 +110,7 @@ impl Link<'_> {
 
     /// Makes the publications and subscriptions carry the present tables. In a two-way link, a table first gets the
     /// direction that copies nothing, so that its rows do not return.
-    async fn carry_tables(&self, publishers: &[LinkSide]) -> Result<(), CtlError> {
+    async fn carry_tables(&self, publishers: &[LinkSide]) -> Result<(), LinkError> {
         let tables = self.both_tables().await?;
         let new = self.new_tables(&tables, publishers).await?;
         if !new.is_empty() {
@@ -142,7 +136,7 @@ impl Link<'_> {
     }
 
     /// Creates a direction, or completes it. The slot comes last, so that a failure leaves nothing that keeps WAL.
-    async fn start_stream(&self, from: LinkSide, copies: bool) -> Result<(), CtlError> {
+    async fn start_stream(&self, from: LinkSide, copies: bool) -> Result<(), LinkError> {
         if self.subscription(from).await?.is_some_and(|found| found.is_enabled) {
             return self.check_stream(from).await;
         }
@@ -155,7 +149,7 @@ impl Link<'_> {
     }
 
     /// Checks both servers for a new link, and tells what it will not carry. Returns what it will copy.
-    async fn plan(&self) -> Result<String, CtlError> {
+    async fn plan(&self) -> Result<String, LinkError> {
         let (source, is_both_ways) = (self.on(Source), self.settings().is_both_ways);
         let mut obstacles = self.program_obstacles().await?;
         let (tables, roles) = (self.tables(Source).await?, RolePlan::read(self).await?);
@@ -171,11 +165,11 @@ impl Link<'_> {
             obstacles.extend(self.subscription_obstacles(Source, "writes rows that would not be carried").await?);
         }
         self.refuse("nothing was changed", obstacles)?;
-        self.session.result("The link will not carry:")?;
+        self.operator.result("The link will not carry:")?;
         let always = ["later changes of the schema and of roles, and the settings of the server".to_owned()];
         let left_out = self.left_out(Source, &tables).await?.into_iter().map(|it| it.text);
         for text in always.into_iter().chain(left_out).chain(roles.texts(RoleItem::LeftOut)) {
-            self.session.result(&format!("  {text}"))?;
+            self.operator.result(&format!("  {text}"))?;
         }
         if is_both_ways {
             self.warn_of_constraints(&tables).await?;
@@ -186,14 +180,14 @@ impl Link<'_> {
     }
 
     /// Fails unless the source is free for a new link.
-    async fn check_free(&self) -> Result<(), CtlError> {
+    async fn check_free(&self) -> Result<(), LinkError> {
         let (source, other) = (self.on(Source), self.source_record().await?);
         if let Some(cluster) = &self.source {
             cluster.log_in().await?;
         }
         let started = "pg_postmaster_start_time()";
         if source.value::<String>(started).await? == self.target.server.value::<String>(started).await? {
-            return Err(CtlError::usage("the source is this cluster").next("name another server"));
+            return Err(LinkError::usage("the source is this cluster").next("name another server"));
         }
         let has_schema: bool = source.value("to_regnamespace('pgherd_link') IS NOT NULL").await?;
         if !has_schema && self.slot(Source).await?.is_none() && !self.has_publication(Source).await? {
@@ -202,7 +196,7 @@ impl Link<'_> {
         let name: Option<String> =
             source.value("SELECT min(pubname) FROM pg_publication WHERE pubname ~ '^pgherd_[a-z0-9_]*$'").await?;
         let whose = other.map(|side| format!(" of cluster {}", side.cluster)).unwrap_or_default();
-        let error = CtlError::new(format!("the database on {} has a link{whose} already", source.label()));
+        let error = LinkError::new(format!("the database on {} has a link{whose} already", source.label()));
         Err(error.next(format!(
             "end it with `link drop`. If its cluster is gone, on the source: {}",
             self.by_hand(name.as_ref().unwrap_or(&self.object))
@@ -211,7 +205,7 @@ impl Link<'_> {
 }
 
 impl LinkCopy<'_> {
-    async fn subscribe(&mut self) -> Result<(), CtlError> {
+    async fn subscribe(&mut self) -> Result<(), LinkError> {
         let (link, turn) = (self.link, self.link.pair.read().await?);
         let publishers = link.publishers(&turn);
         if link.subscription(Source).await?.is_none() && link.source_record().await?.is_none() {
@@ -243,7 +237,7 @@ impl LinkCopy<'_> {
         Ok(())
     }
 
-    async fn progress(&mut self) -> Result<CopySeen, CtlError> {
+    async fn progress(&mut self) -> Result<CopySeen, LinkError> {
         let link = self.link;
         for from in link.publishers(&link.pair.read().await?) {
             let Some(found) = link.subscription(from).await?.filter(|it| !it.unready.is_empty()) else { continue };
@@ -272,7 +266,7 @@ impl LinkCopy<'_> {
         Ok(CopySeen::Copied)
     }
 
-    async fn finish(&self) -> Result<(), CtlError> {
+    async fn finish(&self) -> Result<(), LinkError> {
         let (link, turn) = (self.link, self.link.pair.read().await?);
         let streaming = turn.then(LinkPhase::Streaming);
         for from in link.publishers(&turn) {
@@ -305,22 +299,22 @@ impl LinkCopy<'_> {
 }
 
 impl LinkPorts<CopyPhase, CopySeen> for LinkCopy<'_> {
-    type Error = PhaseError;
+    type Error = LinkError;
 
-    async fn look(&mut self) -> Result<CopySeen, PhaseError> {
+    async fn look(&mut self) -> Result<CopySeen, LinkError> {
         let waiting = |text| CopySeen::Copying { text, has_advanced: false };
         Ok(match (self.has_schema, self.is_subscribed) {
             (false, _) => CopySeen::NoSchema,
             (true, false) => waiting("it has not begun".to_owned()),
             // A side may be changing its leader.
-            (true, true) => Box::pin(self.progress()).await.unwrap_or_else(|error| waiting(described(&error))),
+            (true, true) => Box::pin(self.progress()).await.unwrap_or_else(|error| waiting(error.to_string())),
         })
     }
 
-    async fn take(&mut self, phase: CopyPhase, record: &RunRecord) -> Result<(), PhaseError> {
+    async fn take(&mut self, phase: CopyPhase, record: &RunRecord) -> Result<(), LinkError> {
         match phase {
             CopyPhase::Schema => {
-                self.link.session.message("Copying the roles and the schema")?;
+                self.link.operator.message("Copying the roles and the schema")?;
                 cancellable(record, self.link.create_database()).await.map(|()| self.has_schema = true)
             }
             CopyPhase::Subscribe => cancellable(record, self.subscribe()).await,
@@ -329,40 +323,41 @@ impl LinkPorts<CopyPhase, CopySeen> for LinkCopy<'_> {
     }
 }
 
-async fn carry_out(link: &Link<'_>, has_schema: bool, order: Order) -> Result<Exit, CtlError> {
+async fn carry_out(link: &Link<'_>, has_schema: bool, order: Order) -> Result<Exit, LinkError> {
     let (meter, sizes) = (WorkMeter::new(), Default::default());
     let mut ports = LinkCopy { link, has_schema, is_subscribed: false, meter, sizes, last: (0, 0), failures: 0 };
     let advice = format!(
         "PostgreSQL keeps trying, and the subscriber's log names errors. Repeat the command, or give up: {}",
         link.command("drop")
     );
-    let end = link.begin(&order).await?.carry_out(TableCopy { ports: &mut ports, advice }).await?;
+    let run = link.begin(&order).await?;
+    let end = link.carry_out(&run, TableCopy { ports: &mut ports, advice }).await?;
     let (entry, writer) = (link.entry().await?, link.pair.read().await?.writer);
     let (from, to) = (link.label(writer), link.label(writer.other()));
-    link.session.result(&match link.settings().is_both_ways {
+    link.operator.result(&match link.settings().is_both_ways {
         _ if !entry.problems.is_empty() => format!("All tables are copied, but link {} has problems.", link.dbname),
         true => format!("{from} and {to} accept writes to {}, and follow each other.", link.dbname),
         false => format!("{to} follows {from}, and is closed to applications. Next: {}", link.command("compare")),
     })?;
     for remark in entry.problems.iter().chain(&entry.remarks) {
-        link.session.warn(&remark.text)?;
-        remark.next.iter().try_for_each(|next| link.session.verbatim(&format!("  -> {next}")))?;
+        link.operator.warn(&remark.text)?;
+        remark.next.iter().try_for_each(|next| link.operator.verbatim(&format!("  -> {next}")))?;
     }
     Ok(if entry.problems.is_empty() { end } else { Exit::Partly })
 }
 
-fn take_options(link: &Link<'_>, args: &CopyArgs) {
+fn take_options(link: &Link<'_>, terms: &CopyTerms<'_>) {
     let mut settings = link.settings.borrow_mut();
-    settings.excluded.extend(args.exclude.iter().cloned());
-    settings.accepted.extend(&args.accept);
+    settings.excluded.extend(terms.exclude.iter().cloned());
+    settings.accepted.extend(terms.accept);
 }
 
-async fn new_link<'a>(target: &'a TargetCluster<'a>, dbname: &str, given: &SourceArgs) -> Result<Link<'a>, CtlError> {
-    if !given.is_given() {
-        return Err(CtlError::usage("a new link needs a source").next("name it with --from or --from-context"));
-    }
+async fn new_link<'a>(target: &'a TargetCluster<'a>, dbname: &str) -> Result<Link<'a>, LinkError> {
+    let Some(given) = target.operator.source(dbname).await? else {
+        return Err(LinkError::usage("a new link needs a source").next("name it with --from or --from-context"));
+    };
     if dbname.is_empty() || dbname.len() > MAX_NAME {
-        return Err(CtlError::usage(format!("the name of a database has 1 to {MAX_NAME} bytes")));
+        return Err(LinkError::usage(format!("the name of a database has 1 to {MAX_NAME} bytes")));
     }
     let database = target.server.beside(dbname);
     // A command that was killed right after `CREATE DATABASE` has left one that is closed and empty.
@@ -370,41 +365,40 @@ async fn new_link<'a>(target: &'a TargetCluster<'a>, dbname: &str, given: &Sourc
         "{LIMIT} <> 0 OR EXISTS (SELECT FROM pg_depend WHERE objid >= 16384 UNION ALL SELECT FROM pg_largeobject_metadata)"
     );
     if target.has_database(dbname).await? && database.value(&is_used).await? {
-        let error = CtlError::new(format!("cluster {} has a database {dbname} already", target.end.name));
+        let error = LinkError::new(format!("cluster {} has a database {dbname} already", target.end.name));
         return Err(error.next("a link creates its database: drop that one, or choose another name"));
     }
-    let password = random::password().map_err(|error| CtlError::new("no random password").because(error))?;
-    let secrets =
-        LinkSecrets { source: given.keywords(target.session.context(), dbname).await?, password, kept: Vec::new() };
-    let settings = LinkSettings { context: given.from_context.clone(), ..LinkSettings::default() };
+    let password = random::password().map_err(|error| LinkError::new("no random password").because(error))?;
+    let secrets = LinkSecrets { source: given.keywords, password, kept: Vec::new() };
+    let settings = LinkSettings { context: given.context, ..LinkSettings::default() };
     Ok(target.assemble(random::short_id(), database, settings, secrets).await)
 }
 
 /// Runs `link create`.
-pub(crate) async fn create<'a>(
+pub async fn create<'a>(
     target: &'a TargetCluster<'a>,
     dbname: &str,
-    args: &CopyArgs,
+    terms: &CopyTerms<'_>,
     is_both_ways: bool,
-) -> Result<Exit, CtlError> {
-    let (phase, link) = match target.find(dbname, &args.source).await? {
+) -> Result<Exit, LinkError> {
+    let (phase, link) = match target.find(dbname).await? {
         Some(link) => (link.pair.read().await?.phase, link),
-        None => (LinkPhase::Creating, new_link(target, dbname, &args.source).await?),
+        None => (LinkPhase::Creating, new_link(target, dbname).await?),
     };
     let has_schema = phase != LinkPhase::Creating;
     if has_schema && is_both_ways && !link.settings().is_both_ways {
-        let error = CtlError::new(format!("link {dbname} exists, and has one direction"));
+        let error = LinkError::new(format!("link {dbname} exists, and has one direction"));
         return Err(error.next(format!("{}; then drop the copy, and create the link again", link.command("drop"))));
     }
     if has_schema && phase != LinkPhase::Copying {
-        return refresh(&link, args, None).await;
+        return refresh(&link, terms, None).await;
     }
-    take_options(&link, args);
+    take_options(&link, terms);
     link.settings.borrow_mut().is_both_ways |= is_both_ways;
     if !has_schema {
         link.check_free().await?;
     }
-    link.check_names(&[Source], &args.exclude).await?;
+    link.check_names(&[Source], terms.exclude).await?;
     let work = if has_schema { "complete the copy".to_owned() } else { Box::pin(link.plan()).await? };
     if !link.confirm(&work).await? {
         return Ok(Exit::Done);
@@ -413,10 +407,10 @@ pub(crate) async fn create<'a>(
 }
 
 /// Runs `link refresh`. `is_fast`: `None` leaves that as it is.
-pub(crate) async fn refresh(link: &Link<'_>, args: &CopyArgs, is_fast: Option<bool>) -> Result<Exit, CtlError> {
+pub async fn refresh(link: &Link<'_>, terms: &CopyTerms<'_>, is_fast: Option<bool>) -> Result<Exit, LinkError> {
     let publishers = link.streaming().await?;
-    link.check_names(&publishers, &args.exclude).await?;
-    take_options(link, args);
+    link.check_names(&publishers, terms.exclude).await?;
+    take_options(link, terms);
     is_fast.into_iter().for_each(|is_fast| link.settings.borrow_mut().is_fast = is_fast);
     for from in &publishers {
         // A disabled subscription is enabled. A lost one is not made again, because it would skip changes.

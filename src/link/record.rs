@@ -6,7 +6,7 @@ use postgres_protocol::escape::escape_literal;
 use serde::{Deserialize, Serialize};
 
 use super::database::{DatabaseAddress, LinkDatabase, filled, json_literal};
-use crate::CtlError;
+use super::error::LinkError;
 use pgherd_cluster::link::{LinkSide, LinkTurn};
 use pgherd_operations::link::turns::{self, TurnStore};
 use pgherd_postgres::client::libpq::Keywords;
@@ -107,7 +107,7 @@ pub(super) const LIMIT: &str = "(SELECT datconnlimit FROM pg_database WHERE datn
 impl LinkSideRow {
     /// `None`: the database has no link. Any user could have made a schema of that name, with views that run code. So
     /// it counts only if its owner may read all data anyway.
-    pub(super) async fn read(database: &LinkDatabase) -> Result<Option<Self>, CtlError> {
+    pub(super) async fn read(database: &LinkDatabase) -> Result<Option<Self>, LinkError> {
         let schema = "SELECT FROM pg_namespace n JOIN pg_roles r ON r.oid = nspowner JOIN pg_class ON relnamespace = n.oid \
             WHERE (nspname, relname, relkind) = ('pgherd_link', 'side', 'r') \
             AND (rolsuper OR rolreplication OR NOT current_setting('is_superuser')::bool)";
@@ -138,7 +138,7 @@ pub(super) fn side_objects(id: &str, cluster: &str, open_limit: i32, settings: O
 }
 
 impl LinkSecrets {
-    pub(super) async fn read(target: &LinkDatabase) -> Result<Self, CtlError> {
+    pub(super) async fn read(target: &LinkDatabase) -> Result<Self, LinkError> {
         let query = "SELECT option_value::json FROM pg_user_mappings, pg_options_to_table(umoptions) \
                      WHERE srvname = 'pgherd_link'";
         target.value(query).await
@@ -160,7 +160,7 @@ pub(super) fn fence(id: &str, turn: u64) -> String {
     format!("DO {}", escape_literal(&body))
 }
 
-pub(super) async fn set_open(database: &LinkDatabase, id: &str, is_open: bool, turn: u64) -> Result<(), CtlError> {
+pub(super) async fn set_open(database: &LinkDatabase, id: &str, is_open: bool, turn: u64) -> Result<(), LinkError> {
     let limit = if is_open { "(SELECT open_limit FROM pgherd_link.side)" } else { "0" };
     let alter = format!("format('ALTER DATABASE %I CONNECTION LIMIT %s', current_database(), {limit})");
     database.run(&format!("{}; DO $$ BEGIN EXECUTE {alter}; END $$", fence(id, turn))).await
@@ -173,29 +173,29 @@ pub(super) struct DatabasePair {
 }
 
 impl TurnStore for DatabasePair {
-    type Error = CtlError;
+    type Error = LinkError;
 
-    async fn read(&self) -> Result<LinkTurn, CtlError> {
+    async fn read(&self) -> Result<LinkTurn, LinkError> {
         self.sides[LinkSide::Target].value("SELECT turn FROM pgherd_link.state").await
     }
 
-    async fn store(&self, turn: &LinkTurn) -> Result<(), CtlError> {
+    async fn store(&self, turn: &LinkTurn) -> Result<(), LinkError> {
         let (value, number) = (json_literal(turn), turn.number);
         let update = format!(
             "UPDATE pgherd_link.state SET turn = {value} WHERE (turn->>'number')::int8 + 1 = {number} RETURNING ''"
         );
-        let changed = || CtlError::new("another command has changed the link").next("repeat the command");
+        let changed = || LinkError::new("another command has changed the link").next("repeat the command");
         self.sides[LinkSide::Target].texts(&update).await?.pop().map(drop).ok_or_else(changed)
     }
 
-    async fn set_open(&self, side: LinkSide, is_open: bool, turn: &LinkTurn) -> Result<(), CtlError> {
+    async fn set_open(&self, side: LinkSide, is_open: bool, turn: &LinkTurn) -> Result<(), LinkError> {
         set_open(&self.sides[side], &self.id, is_open, turn.number).await
     }
 }
 
 /// What a second process needs to undo a cut-over whose command has ended. It contains passwords.
 #[derive(Clone, Serialize, Deserialize)]
-pub(crate) struct Reopening {
+pub struct Reopening {
     id: String,
     addresses: [DatabaseAddress; 2],
     closing: u64,
@@ -209,7 +209,7 @@ impl Reopening {
     }
 
     /// Returns whether nothing is left to undo.
-    pub(crate) async fn attempt(&self) -> bool {
+    pub async fn attempt(&self) -> bool {
         let pair = DatabasePair { id: self.id.clone(), sides: self.addresses.clone().map(LinkDatabase::new) };
         turns::reopen(&pair, self.closing).await.is_ok()
     }

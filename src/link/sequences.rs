@@ -7,10 +7,10 @@ use serde::Deserialize;
 
 use super::Link;
 use super::database::{LinkDatabase, filled, json_literal};
+use super::error::LinkError;
 use super::obstacles::LinkObstacle;
 use super::record::{Risk, fence};
 use super::tables::{self, relations};
-use crate::CtlError;
 use pgherd_cluster::link::LinkSide::{self, Source, Target};
 
 /// `pg_sequence_last_value` is much faster than a query, but hides the value of a sequence that was not used yet.
@@ -41,7 +41,7 @@ const USES: &str = "ARRAY(SELECT json_build_array(coalesce(t.relid, attrelid)::i
     WHERE seqincrement > 0 AND atttypid = ANY ('{int2, int4, int8}'::regtype[]))";
 
 /// Moves sequences past the values in their columns, if the side that has taken these values is lost.
-pub(super) async fn pass_columns(database: &LinkDatabase) -> Result<(), CtlError> {
+pub(super) async fn pass_columns(database: &LinkDatabase) -> Result<(), LinkError> {
     let tables = BTreeMap::from_iter(tables::all(database, "").await?.into_iter().map(|table| (table.oid, table)));
     for (oid, column, sequence) in database.value::<Vec<(u32, String, String)>>(USES).await? {
         let Some(table) = tables.get(&oid) else { continue };
@@ -60,7 +60,7 @@ pub(super) async fn pass_columns(database: &LinkDatabase) -> Result<(), CtlError
 
 impl Link<'_> {
     /// By their names in a statement.
-    async fn sequences(&self, side: LinkSide) -> Result<BTreeMap<String, SequenceValue>, CtlError> {
+    async fn sequences(&self, side: LinkSide) -> Result<BTreeMap<String, SequenceValue>, LinkError> {
         let found: Vec<SequenceValue> = self.on(side).rows(&filled(VALUES, &[&relations(), IS_SIMPLE])).await?;
         let name = |it: &SequenceValue| format!("{}.{}", escape_identifier(&it.schema), escape_identifier(&it.name));
         Ok(found.into_iter().map(|it| (name(&it), it)).collect())
@@ -68,7 +68,7 @@ impl Link<'_> {
 
     /// Gives the sequences of the closed side `to` the values of the other one, as an order of this turn. Returns their
     /// number.
-    pub(super) async fn copy_sequences(&self, to: LinkSide, turn: u64) -> Result<usize, CtlError> {
+    pub(super) async fn copy_sequences(&self, to: LinkSide, turn: u64) -> Result<usize, LinkError> {
         let values = self.sequences(to.other()).await?;
         let values = json_literal(&Vec::from_iter(values.iter().map(|(name, it)| (name, it.value, it.is_called))));
         let set = format!(
@@ -79,7 +79,7 @@ impl Link<'_> {
     }
 
     /// The source's sequences that cannot be divided.
-    pub(super) async fn sequence_obstacles(&self) -> Result<Vec<LinkObstacle>, CtlError> {
+    pub(super) async fn sequence_obstacles(&self) -> Result<Vec<LinkObstacle>, LinkError> {
         let query = format!(
             "SELECT oid::regclass::text FROM ({}) r JOIN pg_sequence ON seqrelid = oid WHERE NOT ({IS_SIMPLE})",
             relations()
@@ -93,7 +93,7 @@ impl Link<'_> {
     }
 
     /// The sequences that may give both sides the same value, each with its highest one.
-    pub(super) async fn undivided_sequences(&self) -> Result<Vec<(String, i64)>, CtlError> {
+    pub(super) async fn undivided_sequences(&self) -> Result<Vec<(String, i64)>, LinkError> {
         let (odd, even) = tokio::try_join!(self.sequences(Source), self.sequences(Target))?;
         let has = |it: &SequenceValue, parity| it.increment == 2 && it.value.rem_euclid(2) == parity;
         let pairs = odd.iter().filter_map(|(name, odd)| Some((name, odd, even.get(name)?)));
@@ -103,7 +103,7 @@ impl Link<'_> {
 
     /// Gives the source the odd values and the target the even ones, above all that were used. `ALTER SEQUENCE` keeps
     /// `nextval` waiting until the commit.
-    pub(super) async fn divide_sequences(&self) -> Result<(), CtlError> {
+    pub(super) async fn divide_sequences(&self) -> Result<(), LinkError> {
         for (name, mut floor) in self.undivided_sequences().await? {
             for (side, parity) in [(self.on(Source), 1), (self.on(Target), 0)] {
                 // `TRUNCATE … RESTART IDENTITY` returns to the start on both sides.

@@ -10,11 +10,11 @@ use tokio::time::{Instant, timeout};
 
 use super::Link;
 use super::database::listed;
+use super::error::{LinkError, Look};
 use super::tables::{LinkTable, oids, shown_name};
-use crate::CtlError;
-use crate::change::waiter::{Look, Waiter};
 use pgherd_cluster::link::LinkSide;
 use pgherd_config::Keepalive;
+use pgherd_operations::waiter::Waiter;
 use pgherd_postgres::client::libpq::Keywords;
 use pgherd_postgres::client::pgpass::escape_value;
 
@@ -65,7 +65,7 @@ pub(super) struct LinkSlot {
 
 impl Link<'_> {
     /// The subscription to the changes of this side.
-    pub(super) async fn subscription(&self, from: LinkSide) -> Result<Option<SubscriptionState>, CtlError> {
+    pub(super) async fn subscription(&self, from: LinkSide) -> Result<Option<SubscriptionState>, LinkError> {
         let facts = self.on(from.other()).facts().await?;
         let subscriptions = match facts.is_superuser || facts.version >= SHOWS_SUBSCRIPTIONS {
             true => "pg_subscription s",
@@ -84,7 +84,7 @@ impl Link<'_> {
         Ok(self.on(from.other()).rows(&query).await?.pop())
     }
 
-    pub(super) async fn slot(&self, from: LinkSide) -> Result<Option<LinkSlot>, CtlError> {
+    pub(super) async fn slot(&self, from: LinkSide) -> Result<Option<LinkSlot>, LinkError> {
         let query = format!(
             "SELECT wal_status IS NOT DISTINCT FROM 'lost' AS is_lost, \
                greatest(pg_current_wal_lsn() - confirmed_flush_lsn, 0)::int8 AS behind_bytes \
@@ -94,17 +94,17 @@ impl Link<'_> {
         Ok(self.on(from).rows(&query).await?.pop())
     }
 
-    pub(super) async fn has_publication(&self, from: LinkSide) -> Result<bool, CtlError> {
+    pub(super) async fn has_publication(&self, from: LinkSide) -> Result<bool, LinkError> {
         self.on(from).has(&format!("SELECT FROM pg_publication WHERE pubname = '{}'", self.object)).await
     }
 
-    async fn has_role(&self, side: LinkSide) -> Result<bool, CtlError> {
+    async fn has_role(&self, side: LinkSide) -> Result<bool, LinkError> {
         self.on(side).has(&format!("SELECT FROM pg_roles WHERE rolname = '{}'", self.object)).await
     }
 
     /// Publishes exactly these tables. In a cluster, a role of the link may read them, so that the other side never has
     /// a superuser's password.
-    pub(super) async fn publish(&self, from: LinkSide, tables: &[&LinkTable]) -> Result<(), CtlError> {
+    pub(super) async fn publish(&self, from: LinkSide, tables: &[&LinkTable]) -> Result<(), LinkError> {
         let (publisher, name) = (self.on(from), &self.object);
         let names = Vec::from_iter(tables.iter().map(|table| table.sql()).chain(["pgherd_link.marks".to_owned()]));
         let only = listed(names.iter().map(|name| format!("ONLY {name}")));
@@ -130,7 +130,7 @@ impl Link<'_> {
     }
 
     /// The connection string of the subscription, as a constant.
-    async fn connection(&self, from: LinkSide, is_copying: bool) -> Result<String, CtlError> {
+    async fn connection(&self, from: LinkSide, is_copying: bool) -> Result<String, LinkError> {
         let (publisher, limits) = (self.on(from), Keepalive::for_ttl(TTL[usize::from(is_copying)]));
         let (address, options) = (&publisher.address, format!("{} {SENDER}", limits.server_options()));
         let mut keywords = Keywords::new();
@@ -160,7 +160,7 @@ impl Link<'_> {
 
     /// Creates the subscription disabled, or gives it the present addresses and settings. `is_copying`: it is to copy
     /// tables next.
-    pub(super) async fn subscribe(&self, from: LinkSide, is_copying: bool) -> Result<(), CtlError> {
+    pub(super) async fn subscribe(&self, from: LinkSide, is_copying: bool) -> Result<(), LinkError> {
         let (subscriber, name, settings) = (self.on(from.other()), &self.object, self.settings());
         let connection = self.connection(from, is_copying).await?;
         let mut options = format!("synchronous_commit = {}", if settings.is_fast { "off" } else { "on" });
@@ -188,7 +188,7 @@ impl Link<'_> {
     }
 
     /// Creates the slot for a subscription that has never run. It waits for all open transactions of the server.
-    pub(super) async fn create_slot(&self, from: LinkSide) -> Result<(), CtlError> {
+    pub(super) async fn create_slot(&self, from: LinkSide) -> Result<(), LinkError> {
         let (publisher, name) = (self.on(from), &self.object);
         let is_synchronised = publisher.facts().await?.version >= SYNCHRONISES_SLOTS;
         let failover = if is_synchronised { ", failover => true" } else { "" };
@@ -208,7 +208,7 @@ impl Link<'_> {
             let open = "SELECT 'process ' || pid FROM pg_stat_activity WHERE backend_xid IS NOT NULL \
                         UNION ALL SELECT format('prepared transaction %L', gid) FROM pg_prepared_xacts";
             let open = listed(publisher.second().texts(open).await?);
-            self.session
+            self.operator
                 .message(&format!("The slot waits for the open transactions of {}: {open}", publisher.label()))?;
             created.await?;
         }
@@ -218,7 +218,7 @@ impl Link<'_> {
     }
 
     /// Starts the subscription unless it runs. It skips the publisher's changes before the LSN `position`.
-    pub(super) async fn enable(&self, from: LinkSide, position: Option<&str>) -> Result<(), CtlError> {
+    pub(super) async fn enable(&self, from: LinkSide, position: Option<&str>) -> Result<(), LinkError> {
         let Some(found) = self.subscription(from).await?.filter(|it| !it.is_enabled) else { return Ok(()) };
         let skip = position
             .map(escape_literal)
@@ -229,13 +229,13 @@ impl Link<'_> {
     }
 
     /// Makes the subscription take over the tables of the publication.
-    pub(super) async fn refresh_subscription(&self, from: LinkSide, copies: bool) -> Result<(), CtlError> {
+    pub(super) async fn refresh_subscription(&self, from: LinkSide, copies: bool) -> Result<(), LinkError> {
         let refresh = format!("ALTER SUBSCRIPTION {} REFRESH PUBLICATION WITH (copy_data = {copies})", self.object);
         self.on(from.other()).run(&refresh).await
     }
 
     /// Drops the subscription without a connection to the publisher.
-    pub(super) async fn unsubscribe(&self, from: LinkSide) -> Result<(), CtlError> {
+    pub(super) async fn unsubscribe(&self, from: LinkSide) -> Result<(), LinkError> {
         if self.subscription(from).await?.is_none() {
             return Ok(());
         }
@@ -245,7 +245,7 @@ impl Link<'_> {
     }
 
     /// Drops the slot, the publication and the role.
-    pub(super) async fn unpublish(&self, from: LinkSide) -> Result<(), CtlError> {
+    pub(super) async fn unpublish(&self, from: LinkSide) -> Result<(), LinkError> {
         let (publisher, name) = (self.on(from), &self.object);
         if let Some(cluster) = self.cluster(from) {
             cluster.configure(&format!("/slots/{name}"), true, json!({"slots": {name: null}})).await?;
@@ -258,13 +258,13 @@ impl Link<'_> {
     }
 
     /// Drops the slots whose names match a regular expression, and sees them gone.
-    async fn drop_slots(&self, from: LinkSide, pattern: &str) -> Result<(), CtlError> {
+    async fn drop_slots(&self, from: LinkSide, pattern: &str) -> Result<(), LinkError> {
         let drop = format!(
             "SELECT CASE WHEN active THEN pg_terminate_backend(active_pid)::text \
              ELSE pg_drop_replication_slot(slot_name)::text END \
              FROM pg_replication_slots WHERE slot_name ~ '{pattern}' AND database = current_database()"
         );
-        let used = || CtlError::new(format!("a slot of the link is still in use on {}", self.label(from)));
+        let used = || LinkError::new(format!("a slot of the link is still in use on {}", self.label(from)));
         let look = async || match self.on(from).texts(&drop).await {
             Ok(found) if found.is_empty() => Ok(Look::Done(())),
             result => Ok(Look::NotYet(result.and_then(|_| Err(used().next("repeat the command"))))),
@@ -273,7 +273,7 @@ impl Link<'_> {
     }
 
     /// Removes this direction from both sides.
-    pub(super) async fn remove_stream(&self, from: LinkSide) -> Result<(), CtlError> {
+    pub(super) async fn remove_stream(&self, from: LinkSide) -> Result<(), LinkError> {
         let copying = self.subscription(from).await?.filter(|found| !found.unready.is_empty());
         self.unsubscribe(from).await?;
         if let Some(SubscriptionState { oid, .. }) = copying {
@@ -284,18 +284,18 @@ impl Link<'_> {
     }
 
     /// Writes a mark. It is a time, so it exceeds one that a failover has lost.
-    pub(super) async fn mark(&self, from: LinkSide) -> Result<u64, CtlError> {
+    pub(super) async fn mark(&self, from: LinkSide) -> Result<u64, LinkError> {
         let update = format!(
             "UPDATE pgherd_link.marks SET number = greatest(number + 1, (extract(epoch FROM now()) * 1e6)::int8) \
              WHERE side = '{}' RETURNING number::text",
             from.word()
         );
         let written = self.on(from).parsed(&self.on(from).texts(&update).await?)?.pop();
-        written.ok_or_else(|| CtlError::new(format!("the table pgherd_link.marks of {} is empty", self.label(from))))
+        written.ok_or_else(|| LinkError::new(format!("the table pgherd_link.marks of {} is empty", self.label(from))))
     }
 
     /// Whether the other side has this mark within the limit, and so all changes that were committed before it.
-    pub(super) async fn arrives(&self, from: LinkSide, mark: u64, limit: Duration) -> Result<bool, CtlError> {
+    pub(super) async fn arrives(&self, from: LinkSide, mark: u64, limit: Duration) -> Result<bool, LinkError> {
         let query = format!("SELECT FROM pgherd_link.marks WHERE side = '{}' AND number >= {mark}", from.word());
         let subscriber = self.on(from.other());
         let look = async || Ok(if subscriber.has(&query).await? { Look::Done(true) } else { Look::NotYet(Ok(false)) });
@@ -303,7 +303,7 @@ impl Link<'_> {
     }
 
     /// How long a new mark takes; `None`: longer than the limit.
-    pub(super) async fn lag(&self, from: LinkSide, limit: Duration) -> Result<Option<Duration>, CtlError> {
+    pub(super) async fn lag(&self, from: LinkSide, limit: Duration) -> Result<Option<Duration>, LinkError> {
         let (mark, began) = (self.mark(from).await?, Instant::now());
         Ok(self.arrives(from, mark, limit).await?.then(|| began.elapsed()))
     }

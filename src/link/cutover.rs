@@ -1,98 +1,74 @@
 //! `link cutover`: closes the writer, and opens the other side when it has all changes.
 
-use std::process::Stdio;
 use std::time::Duration;
 
-use tokio::process::Command;
 use tokio::time::timeout;
 
-use super::database::{LinkDatabase, described};
-use super::ends::{self, SourceArgs};
+use super::database::LinkDatabase;
+use super::ends;
+use super::error::{LinkError, Look};
 use super::obstacles::LinkObstacle;
+use super::ports::{Clients, Operator};
 use super::record::{self, FORCED_TURN, LinkSideRow, Reopening, Risk};
 use super::{Link, cancellable};
-use crate::change::claims;
-use crate::change::cluster_session::ClusterSession;
-use crate::change::own_run::PhaseError;
-use crate::change::pooler::{PoolerArgs, Poolers};
-use crate::change::waiter::{Look, Waiter};
-use crate::{CtlError, Exit, Ui};
+use pgherd_answers::exit::Exit;
 use pgherd_answers::view::counted;
-use pgherd_cluster::as_ms;
 use pgherd_cluster::link::LinkSide::{self, Source, Target};
 use pgherd_cluster::link::{LinkPhase, LinkTurn, object_name};
 use pgherd_cluster::operations::order::Order;
-use pgherd_config::backup::CommandTemplate;
 use pgherd_operations::link::LinkPorts;
 use pgherd_operations::link::cutover::{Cutover, CutoverPhase, CutoverSeen};
 use pgherd_operations::link::turns::{self, TurnStore as _};
 use pgherd_operations::record::RunRecord;
+use pgherd_operations::waiter::Waiter;
 
 /// The largest lag with which the writer is closed, and how long the command waits for it.
 const MAX_LAG: Duration = Duration::from_secs(1);
 const LAG_LIMIT: Duration = Duration::from_secs(60);
 
-/// Time limits while clients wait: up to the decision, and for `--then`. Together they are within that of a pause.
+/// The time limit while clients wait for the decision.
 const DRAIN_LIMIT: Duration = Duration::from_secs(10);
-const THEN_LIMIT: Duration = Duration::from_secs(15);
 
-/// The options of `link cutover`.
-#[derive(Clone, Debug, clap::Args)]
-pub struct CutoverOptions {
-    /// Return to the source
-    #[arg(long)]
-    pub back: bool,
-    /// Run this command, without a shell, when the new side is open; it has 15 s to send the clients there
-    #[arg(long, value_name = "COMMAND")]
-    pub then: Option<String>,
-    /// Do not let the closed side follow
-    #[arg(long)]
+/// What the operator asks of a cut-over.
+pub struct CutoverTerms<'a> {
+    /// The side that is to write.
+    pub to: LinkSide,
+    /// The closed side is not to follow.
     pub no_way_back: bool,
-    /// Go on despite this risk; can be repeated
-    #[arg(long, value_name = "RISK", value_enum, value_delimiter = ',')]
-    pub accept: Vec<Risk>,
-    #[command(flatten)]
-    pub poolers: PoolerArgs,
-    /// Open a side although the other does not answer; with --back, name the source. Both may then be open
-    #[arg(long)]
+    /// The risks that the operator takes.
+    pub accept: &'a [Risk],
+    /// Open a side although the other does not answer.
     pub force: bool,
-    #[command(flatten)]
-    pub source: SourceArgs,
 }
 
 struct Switching<'a> {
     link: &'a Link<'a>,
-    options: &'a CutoverOptions,
+    terms: &'a CutoverTerms<'a>,
+    clients: &'a dyn Clients,
     to: LinkSide,
     /// That from which the present phase was chosen. The phase fails if another process has changed it.
     turn: LinkTurn,
     /// The writer's [`Link::catalog_version`] before the last check.
     checked: String,
-    /// The words of `--then`.
-    then: Vec<String>,
-    /// Why clients may not reach the new side: that command has failed, or a PgBouncer is still paused.
+    /// Why clients may not reach the new side: `--then` has failed, or a PgBouncer is still paused.
     then_failure: Option<String>,
     /// How long clients have waited, and the number of sequences.
     switched: Option<(Duration, usize)>,
 }
 
-impl<'a> Switching<'a> {
-    async fn poolers(&self) -> Result<Poolers<'a>, CtlError> {
-        Poolers::find_anywhere(self.link.session, &self.options.poolers.addresses(&self.link.target.end.view)).await
-    }
-
-    async fn check_comparison(&self) -> Result<(), CtlError> {
+impl Switching<'_> {
+    async fn check_comparison(&self) -> Result<(), LinkError> {
         let why = match self.link.settings().compared {
-            _ if self.options.accept.contains(&Risk::Rows) => return Ok(()),
+            _ if self.terms.accept.contains(&Risk::Rows) => return Ok(()),
             Some(basis) if basis == self.link.basis().await? => return Ok(()),
             Some(_) => "a side has changed its leader or its columns since the last comparison",
             None => "the sides are not known to be equal",
         };
-        Err(CtlError::new(why).next(self.link.command("compare")))
+        Err(LinkError::new(why).next(self.link.command("compare")))
     }
 
     /// Changes nothing.
-    async fn check(&self) -> Result<(), CtlError> {
+    async fn check(&self) -> Result<(), LinkError> {
         let (link, to, from) = (self.link, self.to, self.to.other());
         link.streaming().await?;
         link.check_stream(from).await?;
@@ -110,19 +86,19 @@ impl<'a> Switching<'a> {
         found.extend(link.schema_differences().await?.into_iter().map(unequal));
         found.extend(link.table_obstacles(from, &tables[from]).await?);
         found.extend(link.session_obstacles(from).await?);
-        found.extend(link.right_obstacles(to == Target && !self.options.no_way_back).await?);
-        if !self.options.no_way_back {
+        found.extend(link.right_obstacles(to == Target && !self.terms.no_way_back).await?);
+        if !self.terms.no_way_back {
             let back = link.server_obstacles(to).await?.into_iter().chain(link.table_obstacles(to, &tables[to]).await?);
             found.extend(back.map(|obstacle| obstacle.or("--no-way-back")));
         }
         link.refuse("there was no cut-over", found)
     }
 
-    async fn prepare(&mut self) -> Result<(), CtlError> {
+    async fn prepare(&mut self) -> Result<(), LinkError> {
         let (link, to, from) = (self.link, self.to, self.to.other());
         link.remove_stream(to).await?;
-        if !self.options.no_way_back {
-            link.session.message("Preparing the way back; its slot may need a minute to reach the standbys")?;
+        if !self.terms.no_way_back {
+            link.operator.message("Preparing the way back; its slot may need a minute to reach the standbys")?;
             link.publish(to, &Vec::from_iter(link.tables(to).await?.values())).await?;
             link.subscribe(to, false).await.map_err(|error| {
                 let next = format!("{}; or --no-way-back", error.hint.clone().unwrap_or_default());
@@ -140,14 +116,14 @@ impl<'a> Switching<'a> {
         Box::pin(self.check()).await?;
         let slow = || {
             let next = format!("repeat the command when less is written, or first: {} --fast", link.command("refresh"));
-            CtlError::new(format!("the lag has not fallen below {} s", MAX_LAG.as_secs())).next(next)
+            LinkError::new(format!("the lag has not fallen below {} s", MAX_LAG.as_secs())).next(next)
         };
         let look = async || Ok(link.lag(from, MAX_LAG).await?.map_or_else(|| Look::NotYet(Err(slow())), Look::Done));
         Waiter::default().until(LAG_LIMIT, look).await.map(drop)
     }
 
     /// Closes the writer, and opens the other side. Returns the number of sequences.
-    async fn change_sides(&self, turn: &LinkTurn) -> Result<usize, CtlError> {
+    async fn change_sides(&self, turn: &LinkTurn) -> Result<usize, LinkError> {
         let (link, to, from) = (self.link, self.to, self.to.other());
         let closing = turns::close(&link.pair, turn).await?;
         link.end_sessions(from).await?;
@@ -157,54 +133,53 @@ impl<'a> Switching<'a> {
         // This commit also brings all WAL before that position to the standbys.
         let sequences = link.copy_sequences(to, closing.number).await?;
         if link.catalog_version(from).await? != self.checked {
-            return Err(CtlError::new(format!("the tables of {} have just changed", link.label(from))));
+            return Err(LinkError::new(format!("the tables of {} have just changed", link.label(from))));
         }
         self.check_comparison().await?;
         link.check_silence(from).await?;
         turns::decide(&link.pair, &closing, position).await.map(|()| sequences)
     }
 
-    async fn switch(&mut self) -> Result<(), CtlError> {
+    async fn switch(&mut self) -> Result<(), LinkError> {
         let (link, turn) = (self.link, self.turn.clone());
-        let poolers = self.poolers().await?.reopening(Reopening::after(&link.pair, &turn));
-        let paused = poolers.pause(link.session).await?;
-        let late = |_| Err(CtlError::new(format!("the sides have not changed within {} s", DRAIN_LIMIT.as_secs())));
+        self.clients.pause(&link.target.end.view, Reopening::after(&link.pair, &turn)).await?;
+        let late = |_| Err(LinkError::new(format!("the sides have not changed within {} s", DRAIN_LIMIT.as_secs())));
         let changed = timeout(DRAIN_LIMIT, Box::pin(self.change_sides(&turn))).await.unwrap_or_else(late);
         if changed.is_ok() {
-            self.then_failure = run_then(link.session.context().ui, &self.then).await.err();
+            self.then_failure = self.clients.redirect().await.err();
         } else {
             // If this fails, the second process keeps trying.
             let _ = timeout(DRAIN_LIMIT, turns::reopen(&link.pair, turn.number + 1)).await;
         }
-        let (waited, resumed) = paused.resume_now().await;
+        let (waited, resumed) = self.clients.resume().await;
         if let (Err(_), Err(why)) = (&changed, &resumed) {
-            link.session.warn(why)?;
+            link.operator.warn(why)?;
         }
         self.then_failure = self.then_failure.take().or(resumed.err());
         self.switched = Some((waited, changed?));
         Ok(())
     }
 
-    async fn open(&mut self) -> Result<(), CtlError> {
+    async fn open(&mut self) -> Result<(), LinkError> {
         let link = self.link;
         // The source may have been opened by force while the target was away.
         match link.check_source().await {
-            Err(error) if error.exit() != Exit::Unreachable || self.to == Source => return Err(error),
-            Err(error) if !self.options.force => {
+            Err(error) if error.exit != Exit::Unreachable || self.to == Source => return Err(error),
+            Err(error) if !self.terms.force => {
                 return Err(error.next(format!("if it is down for good: {} --force", link.command("cutover"))));
             }
             Ok(_) | Err(_) => {}
         }
         turns::open(&link.pair, &self.turn).await?;
-        self.then_failure = run_then(link.session.context().ui, &self.then).await.err();
+        self.then_failure = self.clients.redirect().await.err();
         Ok(())
     }
 
-    async fn follow(&mut self) -> Result<(), CtlError> {
+    async fn follow(&mut self) -> Result<(), LinkError> {
         let (link, to, turn) = (self.link, self.to, self.turn.clone());
         // The old direction ends first, or it would send the changes back.
         link.remove_stream(to.other()).await?;
-        if self.options.no_way_back || link.subscription(to).await?.is_none() {
+        if self.terms.no_way_back || link.subscription(to).await?.is_none() {
             link.remove_stream(to).await?;
             link.save(|settings| settings.has_no_way_back = true).await?;
         } else {
@@ -212,12 +187,14 @@ impl<'a> Switching<'a> {
             link.catch_up(&[to]).await.map_err(|error| {
                 let without = format!("{} --no-way-back", link.cutover_command(to));
                 let next = format!("correct that, and repeat the command; or: {without}");
-                CtlError::new("the way back does not work").because(described(&error)).next(next)
+                LinkError::new("the way back does not work").because(error).next(next)
             })?;
         }
         if let Some(why) = self.then_failure.take() {
             let next = format!("repeat the command; or do that by hand, and then: {}", link.cutover_command(to));
-            return Err(CtlError::new(format!("the clients may not reach {}", link.label(to))).because(why).next(next));
+            return Err(LinkError::new(format!("the clients may not reach {}", link.label(to)))
+                .because(why)
+                .next(next));
         }
         turns::complete(&link.pair, &turn).await
     }
@@ -230,7 +207,7 @@ impl<'a> Switching<'a> {
     }
 
     /// Adds the state of both sides to an error. Removes the way back of a cut-over that has not happened.
-    async fn explained(&self, error: CtlError) -> CtlError {
+    async fn explained(&self, error: LinkError) -> LinkError {
         let (link, is_open) = (self.link, self.open_sides().await);
         let state = LinkSide::BOTH.map(|side| {
             let state = is_open[side].map_or("is in an unknown state", |it| if it { "is open" } else { "is closed" });
@@ -247,80 +224,49 @@ impl<'a> Switching<'a> {
         };
         let text = format!("the cut-over is not complete: {}", state.join(", and "));
         let next = error.hint.clone().unwrap_or_else(|| "repeat the command".to_owned());
-        CtlError::new(text).because(described(&error)).with_exit(exit).next(next)
+        LinkError::new(text).because(error).with_exit(exit).next(next)
     }
 }
 
 impl LinkPorts<CutoverPhase, CutoverSeen> for Switching<'_> {
-    type Error = PhaseError;
+    type Error = LinkError;
 
-    async fn look(&mut self) -> Result<CutoverSeen, PhaseError> {
+    async fn look(&mut self) -> Result<CutoverSeen, LinkError> {
         let is_open = self.open_sides().await;
         self.turn = self.link.pair.read().await?;
         Ok(CutoverSeen { turn: self.turn.clone(), is_open })
     }
 
-    async fn take(&mut self, phase: CutoverPhase, record: &RunRecord) -> Result<(), PhaseError> {
+    async fn take(&mut self, phase: CutoverPhase, record: &RunRecord) -> Result<(), LinkError> {
         match phase {
-            CutoverPhase::Reopen => Ok(turns::reopen(&self.link.pair, u64::MAX).await?),
+            CutoverPhase::Reopen => turns::reopen(&self.link.pair, u64::MAX).await,
             CutoverPhase::Prepare => cancellable(record, self.prepare()).await,
-            CutoverPhase::Switch => Ok(Box::pin(self.switch()).await?),
-            CutoverPhase::Open => Ok(Box::pin(self.open()).await?),
+            CutoverPhase::Switch => Box::pin(self.switch()).await,
+            CutoverPhase::Open => Box::pin(self.open()).await,
             CutoverPhase::Follow => cancellable(record, self.follow()).await,
         }
     }
 }
 
-/// The words of `--then`. Fails now if its program is missing, before clients depend on it.
-fn then_words(session: &ClusterSession<'_>, options: &CutoverOptions) -> Result<Vec<String>, CtlError> {
-    let Some(text) = &options.then else { return Ok(Vec::new()) };
-    let words = CommandTemplate::read(text, &[]).and_then(|template| template.words(&[]));
-    let words = words.map_err(|why| CtlError::usage(format!("--then: {why}")))?;
-    let name = words.first().map_or("", String::as_str);
-    let path = if name.contains('/') { Some(name.into()) } else { session.context().program(name) };
-    match path.is_some_and(|path| path.is_file() && nix::unistd::access(&path, nix::unistd::AccessFlags::X_OK).is_ok())
-    {
-        true => Ok(words),
-        false => Err(CtlError::usage(format!("--then: {name} is no program")).next("check its path and its mode")),
-    }
-}
-
-/// Its output goes to stderr through a file. A daemon would keep a pipe open, and a closed pipe ends the program.
-async fn run_then(ui: &Ui, words: &[String]) -> Result<(), String> {
-    let Some((program, args)) = words.split_first() else { return Ok(()) };
-    // The clients need the program more than the operator needs its output.
-    let file = tempfile::NamedTempFile::new().ok();
-    let output = || file.as_ref().and_then(|it| it.as_file().try_clone().ok()).map_or_else(Stdio::null, Stdio::from);
-    let mut command = Command::new(program);
-    command.args(args).stdin(Stdio::null()).stdout(output()).stderr(output()).kill_on_drop(true);
-    let ended = timeout(THEN_LIMIT, command.status()).await;
-    if let Some(printed) = file.and_then(|file| std::fs::read(file).ok()).filter(|printed| !printed.is_empty()) {
-        let _ = ui.verbatim(String::from_utf8_lossy(&printed).trim_end());
-    }
-    match ended {
-        Ok(Ok(status)) if status.success() => Ok(()),
-        Ok(Ok(status)) => Err(format!("{program} has ended with {status}")),
-        Ok(Err(error)) => Err(format!("{program} cannot be run: {error}")),
-        Err(_) => Err(format!("{program} was killed after {} s", THEN_LIMIT.as_secs())),
-    }
-}
-
 /// Runs `link cutover`.
-pub(crate) async fn run<'a>(link: &'a Link<'a>, options: &'a CutoverOptions) -> Result<Exit, CtlError> {
-    let (session, turn, to) = (link.session, link.pair.read().await?, if options.back { Source } else { Target });
+pub async fn run<'a>(
+    link: &'a Link<'a>,
+    terms: &'a CutoverTerms<'a>,
+    clients: &'a dyn Clients,
+) -> Result<Exit, LinkError> {
+    let (operator, turn, to) = (link.operator, link.pair.read().await?, terms.to);
     if link.settings().is_both_ways {
         let next = format!("send all clients to one side; then: {}", link.command("drop"));
-        return Err(CtlError::new("both sides of this link accept writes").next(next));
+        return Err(LinkError::new("both sides of this link accept writes").next(next));
     }
-    link.settings.borrow_mut().accepted.extend(&options.accept);
-    let then = then_words(session, options)?;
+    link.settings.borrow_mut().accepted.extend(terms.accept);
     let mut ports = Switching {
         link,
-        options,
+        terms,
         to,
         turn: turn.clone(),
         checked: String::new(),
-        then,
+        clients,
         then_failure: None,
         switched: None,
     };
@@ -328,17 +274,17 @@ pub(crate) async fn run<'a>(link: &'a Link<'a>, options: &'a CutoverOptions) -> 
         LinkPhase::CutOver if turn.writer == to => {}
         LinkPhase::Creating | LinkPhase::Copying | LinkPhase::CutOver => link.unfinished(&turn).map_or(Ok(()), Err)?,
         LinkPhase::Streaming if turn.writer != to => {
-            claims::check_members(session, options.force).await?;
+            operator.check_claims(terms.force).await?;
             Box::pin(ports.check()).await?;
-            ports.poolers().await?;
+            clients.check(&link.target.end.view).await?;
             link.warn_of_leftovers(turn.writer).await?;
-            if !options.no_way_back {
+            if !terms.no_way_back {
                 link.warn_of_restarts(to).await?;
             }
         }
         LinkPhase::Streaming | LinkPhase::Closing | LinkPhase::Reopening => drop(link.check_source().await?),
     }
-    let end = if options.no_way_back { ", with no way back" } else { "" };
+    let end = if terms.no_way_back { ", with no way back" } else { "" };
     let (new, old) = (link.label(to), link.label(to.other()));
     if !link
         .confirm(&format!("close database {} on {old}, end its sessions, and open it on {new}{end}", link.dbname))
@@ -348,18 +294,18 @@ pub(crate) async fn run<'a>(link: &'a Link<'a>, options: &'a CutoverOptions) -> 
     }
     let run = link.begin(&Order::CutOver { link: link.dbname.clone() }).await?;
     let labels = LinkSide::BOTH.map(|side| link.label(side));
-    if let Err(error) = run.carry_out(Cutover { ports: &mut ports, to, labels }).await {
+    if let Err(error) = link.carry_out(&run, Cutover { ports: &mut ports, to, labels }).await {
         return Err(Box::pin(ports.explained(error)).await);
     }
-    session.result(&match ports.switched {
+    operator.result(&match ports.switched {
         Some((pause, sequences)) => {
-            session.report_pause(as_ms(pause));
+            operator.report_pause(pause);
             let (seconds, sequences) = (pause.as_secs_f64(), counted(sequences, "sequence"));
             format!("{new} accepts writes after a pause of {seconds:.1} s, with the values of {sequences}.")
         }
         None => format!("{new} accepts writes."),
     })?;
-    session.result(&match link.settings().has_no_way_back {
+    operator.result(&match link.settings().has_no_way_back {
         true => format!("{old} is closed. To remove what is left of the link: {}", link.command("drop")),
         false if ports.switched.is_none() => format!("{old} is closed."),
         false => format!("{old} is closed, and follows {new}. To return: {}", link.cutover_command(to.other())),
@@ -368,31 +314,31 @@ pub(crate) async fn run<'a>(link: &'a Link<'a>, options: &'a CutoverOptions) -> 
 }
 
 /// Runs `link cutover --back --force`: opens the source without the target, which ends the link.
-pub(crate) async fn force_back(
-    session: &ClusterSession<'_>,
+pub async fn force_back(
+    operator: &dyn Operator,
+    cluster: &str,
     dbname: &str,
-    options: &CutoverOptions,
-) -> Result<Exit, CtlError> {
-    let (context, cluster, then) = (session.context(), session.cluster, then_words(session, options)?);
-    if !options.source.is_given() {
-        let error = CtlError::usage(format!("only {cluster} knows the source, and it does not answer"));
+    clients: &dyn Clients,
+) -> Result<Exit, LinkError> {
+    let Some(given) = operator.source(dbname).await? else {
+        let error = LinkError::usage(format!("only {cluster} knows the source, and it does not answer"));
         return Err(error.next("name the source with --from or --from-context"));
-    }
-    let named = (options.source.from_context.as_deref(), &options.source.keywords(context, dbname).await?);
-    let source = LinkDatabase::new(ends::source(context, named, cluster, dbname).await?.0);
+    };
+    let named = (given.context.as_deref(), &given.keywords);
+    let source = LinkDatabase::new(ends::source(operator, named, cluster, dbname).await?.0);
     let label = source.label();
     let side = LinkSideRow::read(&source).await?.filter(|side| side.cluster == cluster && !side.is_target);
     let side =
-        side.ok_or_else(|| CtlError::new(format!("{label} has no link to {cluster}")).with_exit(Exit::NotFound))?;
+        side.ok_or_else(|| LinkError::new(format!("{label} has no link to {cluster}")).with_exit(Exit::NotFound))?;
     if side.is_open {
-        return session.result(&format!("{label} is open already.")).map(|()| Exit::Done);
+        return operator.result(&format!("{label} is open already.")).map(|()| Exit::Done);
     }
-    session.warn(&format!(
+    operator.warn(&format!(
         "{cluster} may be open, too: keep all clients away from it. {label} may lack its last changes. Sequences that \
          a column uses continue after its highest value; set all others yourself"
     ))?;
-    if context.extended.dry_run {
-        return session.result(&format!("Would open {label}")).map(|()| Exit::Done);
+    if operator.is_dry_run() {
+        return operator.result(&format!("Would open {label}")).map(|()| Exit::Done);
     }
     let name = object_name(dbname);
     source.run(&record::fence(&side.id, FORCED_TURN)).await?;
@@ -401,7 +347,8 @@ pub(crate) async fn force_back(
     }
     super::sequences::pass_columns(&source).await?;
     record::set_open(&source, &side.id, true, FORCED_TURN).await?;
-    session.result(&format!("{label} accepts writes. The link has ended; drop it when {cluster} answers again."))?;
-    let failed = |why| CtlError::new(format!("the clients may not reach {label}")).because(why).with_exit(Exit::Partly);
-    run_then(session.context().ui, &then).await.map(|()| Exit::Done).map_err(failed)
+    operator.result(&format!("{label} accepts writes. The link has ended; drop it when {cluster} answers again."))?;
+    let failed =
+        |why| LinkError::new(format!("the clients may not reach {label}")).because(why).with_exit(Exit::Partly);
+    clients.redirect().await.map(|()| Exit::Done).map_err(failed)
 }

@@ -9,10 +9,10 @@ use postgres_protocol::escape::escape_literal;
 use serde::Deserialize;
 
 use super::Link;
+use super::error::LinkError;
 use super::pgoutput::{SentChange, SentRow, first_transaction};
 use super::rows::RowValues;
 use super::tables::LinkTable;
-use crate::CtlError;
 use pgherd_cluster::link::LinkSide;
 use pgherd_io::random;
 
@@ -30,7 +30,7 @@ struct UniqueIndex {
 
 impl Link<'_> {
     /// The publisher's LSN up to which changes are applied; `None`: unknown.
-    pub(super) async fn applied(&self, from: LinkSide) -> Result<Option<String>, CtlError> {
+    pub(super) async fn applied(&self, from: LinkSide) -> Result<Option<String>, LinkError> {
         let subscriber = self.on(from.other());
         let (Some(found), true) = (self.subscription(from).await?, subscriber.facts().await?.is_superuser) else {
             return Ok(None);
@@ -38,7 +38,7 @@ impl Link<'_> {
         subscriber.value(&format!("coalesce(pg_replication_origin_progress('pg_{}', false), '0/0')", found.oid)).await
     }
 
-    async fn due_changes(&self, from: LinkSide, applied: &str) -> Result<Vec<SentChange>, CtlError> {
+    async fn due_changes(&self, from: LinkSide, applied: &str) -> Result<Vec<SentChange>, LinkError> {
         // The temporary slot ends with this connection.
         let (publisher, name, applied) = (self.on(from).second(), &self.object, escape_literal(applied));
         let copy = format!("'pgherd_peek_{}'", random::short_id());
@@ -54,12 +54,17 @@ impl Link<'_> {
         );
         let messages: Option<Vec<_>> =
             publisher.texts(&peek).await?.iter().map(|it| STANDARD.decode(it).ok()).collect();
-        let unreadable = || CtlError::new(format!("cannot read the changes of {}", publisher.label()));
+        let unreadable = || LinkError::new(format!("cannot read the changes of {}", publisher.label()));
         messages.as_deref().and_then(first_transaction).ok_or_else(unreadable)
     }
 
     /// The keys of a side's rows that have a unique value of these changes.
-    async fn collisions(&self, side: LinkSide, table: &LinkTable, all: &[SentChange]) -> Result<Vec<String>, CtlError> {
+    async fn collisions(
+        &self,
+        side: LinkSide,
+        table: &LinkTable,
+        all: &[SentChange],
+    ) -> Result<Vec<String>, LinkError> {
         let value = |row: &SentRow, name: &String| row.get(name).cloned().flatten();
         let key = |row: &SentRow| {
             serde_json::json!(Vec::from_iter(table.key_columns().map(|it| value(row, &it.name)))).to_string()
@@ -96,7 +101,7 @@ impl Link<'_> {
     }
 
     /// The subscriber's rows that keep the next transaction of this side from being applied.
-    pub(super) async fn blockers(&self, from: LinkSide) -> Result<Blockers, CtlError> {
+    pub(super) async fn blockers(&self, from: LinkSide) -> Result<Blockers, LinkError> {
         let Some(applied) = self.applied(from).await? else { return Ok(Blockers::new()) };
         let changes = self.due_changes(from, &applied).await?;
         let (tables, mut found) = (self.tables(from.other()).await?, Blockers::new());

@@ -5,8 +5,8 @@ use postgres_protocol::escape::{escape_identifier, escape_literal};
 use serde::de::DeserializeOwned;
 
 use super::database::{LinkDatabase, json_literal, listed, text_array};
+use super::error::LinkError;
 use super::tables::{LinkColumn, LinkTable};
-use crate::CtlError;
 use pgherd_cluster::link::object_name;
 
 /// The values of a row as text, in the order of [`LinkTable::columns`].
@@ -87,7 +87,7 @@ impl LinkTable {
 impl LinkDatabase {
     /// Makes a query for one column of text run as the table's owner. The result must be used in a read-only
     /// transaction that is rolled back, so that the owner's code leaves nothing behind in this session.
-    async fn as_owner(&self, table: &LinkTable, query: &str) -> Result<String, CtlError> {
+    async fn as_owner(&self, table: &LinkTable, query: &str) -> Result<String, LinkError> {
         if !self.facts().await?.is_superuser {
             return Ok(query.to_owned());
         }
@@ -105,25 +105,25 @@ impl LinkDatabase {
     }
 
     /// The rows of a query on a table, each of which is a text with JSON.
-    pub(super) async fn read<T: DeserializeOwned>(&self, table: &LinkTable, query: &str) -> Result<Vec<T>, CtlError> {
+    pub(super) async fn read<T: DeserializeOwned>(&self, table: &LinkTable, query: &str) -> Result<Vec<T>, LinkError> {
         let query = self.as_owner(table, query).await?;
         self.parsed(&self.slowly(&format!("BEGIN READ ONLY; {query}; ROLLBACK")).await?)
     }
 
     /// Begins a transaction with the cursor `found` for such a query.
-    pub(super) async fn declare(&self, table: &LinkTable, query: &str) -> Result<(), CtlError> {
+    pub(super) async fn declare(&self, table: &LinkTable, query: &str) -> Result<(), LinkError> {
         let query = self.as_owner(table, query).await?;
         self.run(&format!("BEGIN READ ONLY; DECLARE found NO SCROLL CURSOR FOR {query}")).await
     }
 
-    pub(super) async fn has_rows(&self, table: &LinkTable) -> Result<bool, CtlError> {
+    pub(super) async fn has_rows(&self, table: &LinkTable) -> Result<bool, LinkError> {
         Ok(!self
             .read::<bool>(table, &format!("SELECT 'true'::text FROM {} LIMIT 1", table.aliased()))
             .await?
             .is_empty())
     }
 
-    pub(super) async fn rows_with(&self, table: &LinkTable, keys: &[String]) -> Result<Vec<RowValues>, CtlError> {
+    pub(super) async fn rows_with(&self, table: &LinkTable, keys: &[String]) -> Result<Vec<RowValues>, LinkError> {
         self.read(table, &format!("SELECT {} FROM {} WHERE {}", table.values(), table.aliased(), table.is_among(keys)))
             .await
     }
@@ -131,7 +131,7 @@ impl LinkDatabase {
     /// Runs a statement that returns text as the table's owner, in the open transaction of a superuser. A refresh is a
     /// security-restricted operation, which can leave no trigger or cursor for the commit to run. The owner cannot
     /// name the view, because it may not use the schema.
-    async fn write(&self, table: &LinkTable, statement: &str) -> Result<Vec<String>, CtlError> {
+    async fn write(&self, table: &LinkTable, statement: &str) -> Result<Vec<String>, LinkError> {
         let view = "MATERIALIZED VIEW pgherd_link_repair.written";
         let statements = format!(
             "SELECT FROM set_config('pgherd.statement', {}, true); CREATE SCHEMA pgherd_link_repair; \
@@ -145,14 +145,14 @@ impl LinkDatabase {
     }
 
     /// Returns the deleted rows. See [`Self::write`].
-    pub(super) async fn delete(&self, table: &LinkTable, keys: &[String]) -> Result<Vec<RowValues>, CtlError> {
+    pub(super) async fn delete(&self, table: &LinkTable, keys: &[String]) -> Result<Vec<RowValues>, LinkError> {
         let delete =
             format!("DELETE FROM {} WHERE {} RETURNING {}", table.aliased(), table.is_among(keys), table.values());
         self.parsed(&self.write(table, &delete).await?)
     }
 
     /// See [`Self::write`].
-    pub(super) async fn insert(&self, table: &LinkTable, rows: &[RowValues]) -> Result<(), CtlError> {
+    pub(super) async fn insert(&self, table: &LinkTable, rows: &[RowValues]) -> Result<(), LinkError> {
         let names = listed(table.columns.iter().map(|column| escape_identifier(&column.name)));
         let (name, rows) = (table.sql(), table.constant_rows(rows));
         let insert = format!("INSERT INTO {name} ({names}) OVERRIDING SYSTEM VALUE {rows} RETURNING ''::text");
