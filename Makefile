@@ -85,8 +85,9 @@ test-seeds: export SEEDS ?= 0..20000
 test-seeds: export ARCHIVES ?= 0..20000
 test-seeds: export PAIRS ?= 0..20000
 test-seeds: export FLEETS ?= 0..20000
+test-seeds: export LINKS ?= 0..20000
 test-seeds: setup-demo
-	$(CARGO) test --locked --profile bench -p pgherd-simulator -- seeds:: two_sites::random:: fleet::
+	$(CARGO) test --locked --profile bench -p pgherd-simulator -- seeds:: two_sites::random:: fleet:: links::
 
 test-install: setup-test
 	$(ALONE) 'test(the_demo_runs_after_cargo_install)'

@@ -18,6 +18,7 @@ use pgherd_cluster::link::{LinkPhase, LinkTurn, object_name};
 use pgherd_cluster::operations::order::Order;
 use pgherd_operations::link::LinkPorts;
 use pgherd_operations::link::cutover::{Cutover, CutoverPhase, CutoverSeen};
+use pgherd_operations::link::switch::{SwitchPorts, change_sides};
 use pgherd_operations::link::turns::{self, TurnStore as _};
 use pgherd_operations::record::RunRecord;
 use pgherd_operations::waiter::Waiter;
@@ -122,29 +123,11 @@ impl Switching<'_> {
         Waiter::default().until(LAG_LIMIT, look).await.map(drop)
     }
 
-    /// Closes the writer, and opens the other side. Returns the number of sequences.
-    async fn change_sides(&self, turn: &LinkTurn) -> Result<usize, LinkError> {
-        let (link, to, from) = (self.link, self.to, self.to.other());
-        let closing = turns::close(&link.pair, turn).await?;
-        link.end_sessions(from).await?;
-        link.check_silence(from).await?;
-        link.lag(from, Duration::MAX).await?;
-        let position = link.on(to).value("pg_current_wal_insert_lsn()").await?;
-        // This commit also brings all WAL before that position to the standbys.
-        let sequences = link.copy_sequences(to, closing.number).await?;
-        if link.catalog_version(from).await? != self.checked {
-            return Err(LinkError::new(format!("the tables of {} have just changed", link.label(from))));
-        }
-        self.check_comparison().await?;
-        link.check_silence(from).await?;
-        turns::decide(&link.pair, &closing, position).await.map(|()| sequences)
-    }
-
     async fn switch(&mut self) -> Result<(), LinkError> {
         let (link, turn) = (self.link, self.turn.clone());
         self.clients.pause(&link.target.end.view, Reopening::after(&link.pair, &turn)).await?;
         let late = |_| Err(LinkError::new(format!("the sides have not changed within {} s", DRAIN_LIMIT.as_secs())));
-        let changed = timeout(DRAIN_LIMIT, Box::pin(self.change_sides(&turn))).await.unwrap_or_else(late);
+        let changed = timeout(DRAIN_LIMIT, Box::pin(change_sides(&link.pair, self, &turn))).await.unwrap_or_else(late);
         if changed.is_ok() {
             self.then_failure = self.clients.redirect().await.err();
         } else {
@@ -225,6 +208,37 @@ impl Switching<'_> {
         let text = format!("the cut-over is not complete: {}", state.join(", and "));
         let next = error.hint.clone().unwrap_or_else(|| "repeat the command".to_owned());
         LinkError::new(text).because(error).with_exit(exit).next(next)
+    }
+}
+
+impl SwitchPorts for Switching<'_> {
+    type Error = LinkError;
+
+    async fn end_sessions(&self, side: LinkSide) -> Result<(), LinkError> {
+        self.link.end_sessions(side).await
+    }
+
+    async fn check_silence(&self, side: LinkSide) -> Result<(), LinkError> {
+        self.link.check_silence(side).await
+    }
+
+    async fn await_changes(&self, from: LinkSide) -> Result<(), LinkError> {
+        self.link.lag(from, Duration::MAX).await.map(drop)
+    }
+
+    async fn position(&self, side: LinkSide) -> Result<String, LinkError> {
+        self.link.on(side).value("pg_current_wal_insert_lsn()").await
+    }
+
+    async fn copy_sequences(&self, to: LinkSide, turn: &LinkTurn) -> Result<usize, LinkError> {
+        self.link.copy_sequences(to, turn.number).await
+    }
+
+    async fn check_unchanged(&self, from: LinkSide) -> Result<(), LinkError> {
+        if self.link.catalog_version(from).await? != self.checked {
+            return Err(LinkError::new(format!("the tables of {} have just changed", self.link.label(from))));
+        }
+        self.check_comparison().await
     }
 }
 

@@ -72,17 +72,30 @@ pub(super) fn first_transaction(messages: &[Vec<u8>]) -> Option<Vec<SentChange>>
 mod tests {
     use super::*;
 
+    const RELATION: &[u8] = b"R\0\0\0\x07s\0T\0d\0\x01\x01id\0\0\0\0\x17\xff\xff\xff\xff";
+    const INSERT: &[u8] = b"I\0\0\0\x07N\0\x01n";
+    const UPDATE: &[u8] = b"U\0\0\0\x07K\0\x01t\0\0\0\x011N\0\x01t\0\0\0\x012";
+    const DELETE: &[u8] = b"D\0\0\0\x07O\0\x01u";
+
+    /// An input has `|` between its messages.
+    #[test]
+    fn fuzz_pgoutput() {
+        let examples = [INSERT, UPDATE, DELETE].map(|change| [b"B", RELATION, change, b"C"].join(&b'|'));
+        pgherd_testing::fuzz::run("pgoutput", examples, |input| {
+            let messages = Vec::from_iter(input.split(|byte| *byte == b'|').map(<[u8]>::to_vec));
+            format!("{:?}", first_transaction(&messages))
+        });
+    }
+
     #[test]
     fn only_the_first_transaction_with_changes_is_read() {
-        let relation = b"R\0\0\0\x07s\0T\0d\0\x01\x01id\0\0\0\0\x17\xff\xff\xff\xff";
-        let update = b"U\0\0\0\x07K\0\x01t\0\0\0\x011N\0\x01t\0\0\0\x012";
-        let messages = [&b"B"[..], b"C", b"B", relation, update, b"C", b"I\0\0\0\x07N\0\x01n"].map(<[u8]>::to_vec);
+        let messages = [&b"B"[..], b"C", b"B", RELATION, UPDATE, b"C", INSERT].map(<[u8]>::to_vec);
         let row = |id: &str| Some(SentRow::from([("id".to_owned(), Some(id.to_owned()))]));
         let expected = SentChange { table: "s.\"T\"".to_owned(), old: row("1"), new: row("2") };
         assert_eq!(first_transaction(&messages), Some(vec![expected]));
-        for length in 0..relation.len() {
-            assert_eq!(first_transaction(&[relation[..length].to_vec()]), None);
+        for length in 0..RELATION.len() {
+            assert_eq!(first_transaction(&[RELATION[..length].to_vec()]), None);
         }
-        assert_eq!(first_transaction(&[relation.to_vec(), update[..update.len() - 1].to_vec()]), None);
+        assert_eq!(first_transaction(&[RELATION.to_vec(), UPDATE[..UPDATE.len() - 1].to_vec()]), None);
     }
 }

@@ -6,6 +6,7 @@ use super::record::RunRecord;
 pub mod copy;
 pub mod cutover;
 pub mod repair;
+pub mod switch;
 pub mod turns;
 
 /// The two databases, as one procedure reaches them.
