@@ -40,4 +40,6 @@ SELECT replace(type || ' ' || identity, '"', '') AS object, hashtextextended(rep
 FROM objects, pg_identify_object(class, id, part) WHERE identity !~ '^(pgherd_link($|[.])|pg_temp|pg_catalog[.]|information_schema[.])'
 UNION ALL SELECT 'the database, with its settings,', hashtextextended(concat(datdba::regrole, ARRAY(
     SELECT concat(setrole::regrole, replace(lower(setting), '"', '')) COLLATE "C" FROM pg_db_role_setting, unnest(setconfig) setting
-    WHERE setdatabase = d.oid ORDER BY 1)) COLLATE "C", 0) FROM pg_database d WHERE datname = current_database()
+    -- `other_role.sql` advises this setting for one side.
+    WHERE setdatabase = d.oid AND (setrole, setting) <> (quote_ident(current_user)::regrole::oid, 'role=none')
+    ORDER BY 1)) COLLATE "C", 0) FROM pg_database d WHERE datname = current_database()

@@ -127,6 +127,11 @@ impl Link<'_> {
                 found.push(LinkObstacle::new(text, self.setting_advice(side, name, &(used + 2 * ROOM).to_string())));
             }
         }
+        let subscriber = self.server(from.other());
+        if subscriber.facts().await?.version >= APPLIES_AS_OWNER {
+            let [dbname, label] = [&self.on(from.other()).address.dbname, subscriber.label()].map(escape_literal);
+            found.extend(subscriber.rows(&filled(include_str!("other_role.sql"), &[&dbname, &label])).await?);
+        }
         Ok(found)
     }
 

@@ -95,10 +95,13 @@ async fn move_many_objects(major: u32) {
     it.link(&format!("repair shop --keep {OLD} --yes"), 0, &["Repaired 4 rows"]);
     if major < 16 {
         it.link("cutover shop --yes", 1, &["public.orders can run the code", "--no-way-back"]);
+    } else {
+        let refused = it.link("cutover shop --yes", 1, &["with the setting role = app", "--no-way-back"]);
+        advised(&refused).iter().for_each(|statement| drop(it.old.sql(statement)));
     }
     it.link(&format!("cutover shop --yes {}", if major < 16 { "--no-way-back" } else { "" }), 0, &["4 sequences"]);
     it.link("drop shop --yes", 0, &["CONNECTION LIMIT 9"]);
-    it.old.sql("SELECT lo_unlink(4711); TRUNCATE audit.amounts");
+    it.old.sql("SELECT lo_unlink(4711); TRUNCATE audit.amounts; ALTER ROLE admin IN DATABASE shop RESET role");
     let dump = |side: &Database| dump_of(&programs(18).unwrap(), &side.0);
     assert_eq!(differences(&dump(&it.old), &dump(&it.new)), [""; 0]);
     let rest = "SELECT nextval('numbers'), nextval('cache_i_seq'), sum, current_setting('search_path') FROM sums";
