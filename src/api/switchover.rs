@@ -56,8 +56,7 @@ async fn try_execute(
     if request.scheduled_at.is_none() {
         let refused = |why| ApiResponse::refusal(StatusCode::PRECONDITION_FAILED, why);
         let peers = peers_to_ask(kind, &request, view, dynamic).map_err(refused)?;
-        let answers = node.ask_peers(&peers).await;
-        if !answers.values().any(is_good) {
+        if !ends_way_back(&request, view, dynamic) && !node.ask_peers(&peers).await.values().any(is_good) {
             return Err(refused(
                 RefusalCode::NoCandidate
                     .saying(format!("{} is not possible: no good candidates have been found", kind.word())),
@@ -125,6 +124,16 @@ fn peers_to_ask(
     }
     let member = view.member(candidate).ok_or("candidate does not exists")?;
     Ok(address(member).into_iter().collect())
+}
+
+/// Whether the request lets the cluster continue with the new version, although the way back of an upgrade is ordered.
+/// That order has stopped the candidate's server, so only its key shows that it can lead.
+fn ends_way_back(request: &FailoverKey, view: &ClusterView, dynamic: &Dynamic) -> bool {
+    let upgrade = dynamic.upgrade.as_ref().filter(|upgrade| view.system_id().as_ref() == Some(&upgrade.to_id));
+    let candidate = request.candidate.as_ref().and_then(|name| view.member(name));
+    upgrade.is_some_and(|upgrade| upgrade.back_to.is_some())
+        && view.is_unlocked()
+        && candidate.is_some_and(|member| !member.tags().nofailover())
 }
 
 fn is_good(answer: &PeerAnswer) -> bool {

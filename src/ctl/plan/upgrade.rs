@@ -237,6 +237,11 @@ pub(crate) fn way_back(
         let error = CtlError::new(format!("only {home} has the data from before the upgrade, and it may not lead"));
         return Err(error.next("remove its tag `nofailover`, and reload it"));
     }
+    let lacking = without_old_programs(reports, home);
+    if let Some((version, _)) = lacking.as_ref().filter(|(_, names)| names.contains(&home.as_str())) {
+        let error = CtlError::new(format!("{home} has the data from before the upgrade, but not PostgreSQL {version}"));
+        return Err(error.next("install it there, beside the programs that it uses now"));
+    }
     let lost = "Everything written since then";
     let state = match upgrade.old_end {
         None => format!("it is not known whether they have the last rows. {lost}"),
@@ -263,20 +268,24 @@ pub(crate) fn way_back(
             format!("{cost} These subscriptions are stopped, because no publisher sends the lost rows again: {names}.")
         }
     };
-    Ok(WayBack { home: home.clone(), cost: cost + &without_old_programs(reports, home).unwrap_or_default() })
+    let behind = lacking.map(|(version, names)| {
+        format!(
+            " These members will not follow until PostgreSQL {version} is installed beside the programs that they use \
+             now: {}.",
+            names.join(", ")
+        )
+    });
+    Ok(WayBack { home: home.clone(), cost: cost + &behind.unwrap_or_default() })
 }
 
-/// A sentence about the members that cannot run the data of `home`, such as those that have joined since the upgrade.
-fn without_old_programs(reports: &ServerReports, home: &MemberName) -> Option<String> {
+/// The major version of the old data of `home`, and the members that cannot run it, such as those that have joined
+/// since the upgrade. `None`: there is no such member.
+fn without_old_programs<'a>(reports: &'a ServerReports, home: &MemberName) -> Option<(u32, Vec<&'a str>)> {
     let version = reports.get(home)?.as_ref().ok()?.health.old_version?;
     let lacks =
         |report: &ServerReport| report.health.earlier_versions.as_ref().is_some_and(|it| !it.contains(&version));
-    let names = reports.iter().filter(|(_, report)| report.as_ref().is_ok_and(lacks)).map(|(name, _)| name.to_string());
-    let names = names.reduce(|all, name| format!("{all}, {name}"))?;
-    Some(format!(
-        " These members will not follow until PostgreSQL {version} is installed beside the programs that they use now: \
-         {names}."
-    ))
+    let names = reports.iter().filter(|(_, report)| report.as_ref().is_ok_and(lacks)).map(|(name, _)| name.as_str());
+    Some((version, names.collect::<Vec<_>>())).filter(|(_, names)| !names.is_empty())
 }
 
 #[cfg(test)]
@@ -375,15 +384,28 @@ mod tests {
 
     #[test]
     fn members_without_the_old_programs_are_named_before_the_way_back() {
-        let member = |name: &str, old_version, earlier_versions| {
-            let health = ServerHealth { old_version, earlier_versions, ..ServerHealth::default() };
-            (MemberName::from(name), Ok(ServerReport { health, ahead_ms: (0, 0) }))
-        };
-        // The agent of `b` is an earlier one, which does not say what it finds.
-        let mut reports = ServerReports::from([member("a", Some(14), Some(vec![13, 14])), member("b", None, None)]);
-        assert_eq!(without_old_programs(&reports, &"a".into()), None);
-        reports.extend([member("c", None, Some(vec![13]))]);
-        let sentence = without_old_programs(&reports, &"a".into()).unwrap();
-        assert!(sentence.contains("PostgreSQL 14") && sentence.ends_with(": c."), "{sentence}");
+        let id = |text| SystemId::parse(text).unwrap();
+        let upgrade = UpgradeRecord::new(id("7710267184385916675"), id("7710267184385916999"), 18);
+        let (view, now) = (members().build(), Timestamp::UNIX_EPOCH.to_zoned(jiff::tz::TimeZone::UTC));
+        // `a` has the old data. An earlier agent does not say which versions it finds.
+        for (versions, expected) in [
+            ([Some(vec![13, 14]), None], "and copy the old ones."),
+            (
+                [Some(vec![14]), Some(vec![13])],
+                "until PostgreSQL 14 is installed beside the programs that they use now: b.",
+            ),
+            ([Some(vec![13]), Some(vec![14])], "a has the data from before the upgrade, but not PostgreSQL 14"),
+        ] {
+            let report = |(name, earlier_versions): (&str, _)| {
+                let old_data =
+                    (name == "a").then(|| OldData { path: "/old".into(), checkpoint: Lsn(1), is_kept: true });
+                let health =
+                    ServerHealth { old_data, old_version: Some(14), earlier_versions, ..ServerHealth::default() };
+                (MemberName::from(name), Ok(ServerReport { health, ahead_ms: (0, 0) }))
+            };
+            let reports = ["a", "b"].into_iter().zip(versions).map(report).collect();
+            let said = way_back("demo", &view, &upgrade, &reports, &now).map_or_else(|it| it.to_string(), |it| it.cost);
+            assert!(said.ends_with(expected), "{said}");
+        }
     }
 }

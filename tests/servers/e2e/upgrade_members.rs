@@ -306,11 +306,26 @@ async fn the_way_back_stops_the_subscriptions() {
     wait_for_version(&cluster, 17).await;
     let workers = async |i| value_in(&cluster, i, "postgres", "SHOW max_logical_replication_workers").await;
     assert_eq!([workers(0).await, workers(1).await], ["0", "0"]);
-    let advice = back.1.lines().find_map(|line| line.split_once("then: pgherdctl ")).unwrap().1;
+    let advice = back.1.lines().find_map(|line| line.split_once("until: pgherdctl ")).unwrap().1;
     let (edit, restart) = advice.split_once(" && pgherdctl ").unwrap();
     for command in [edit, restart] {
         cluster.run_ctl(&command.split(' ').collect::<Vec<_>>());
     }
     cluster.wait_healthy(LONG).await;
     assert_eq!([workers(0).await, workers(1).await], ["4", "4"]);
+}
+
+/// The order stops the primary, which is then the only candidate.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failover_ends_a_way_back_whose_old_data_are_lost() {
+    let Some((mut cluster, leader)) = started(2, 17, 18).await else { return };
+    assert_says(&run(&cluster, &[UPGRADE.as_slice(), &["--without-rehearsal"]].concat()), 0, &[]);
+    cluster.sql(leader, "CREATE TABLE since AS SELECT 7").await.unwrap();
+    cluster.terminate_agent(1 - leader, LONG);
+    cluster.patch_config(leader, &json!({"upgrade": {"back_to": format!("n{}", 1 - leader)}})).await;
+    cluster.until("no leader", LONG, async || cluster.leader_lease().is_none()).await;
+    assert_says(&run(&cluster, &["failover", "--candidate", &format!("n{leader}"), "--force"]), 0, &[]);
+    cluster.assert_rows(value_in(&cluster, leader, "postgres", "TABLE since").await, "7");
+    cluster.start(1 - leader);
+    wait_for_version(&cluster, 18).await;
 }

@@ -13,13 +13,37 @@ use crate::{Context, CtlError, Exit};
 use pgherd_answers::view::{Mode, ServerReport, ServerReports, stranded_upgrade, upgrade_record};
 use pgherd_api::Client;
 use pgherd_api::server_health::ServerHealth;
+use pgherd_cluster::link::object_name;
 use pgherd_cluster::operations::order::Order;
 use pgherd_cluster::upgrade::{UPGRADE, UpgradeOrder, UpgradeRecord};
 use pgherd_cluster::{ClusterView, FailoverKey, Member, MemberName, MemberReport, Version};
+use pgherd_config::backup::shell_quote;
 use pgherd_operations::way_back::{SUBSCRIPTION_WORKERS, VersionReturn, WayBackPlan, WayBackPorts};
 
 /// What the members go on with after Ctrl-C.
 const ORDER: &str = "return to the old version";
+
+/// Says how the stopped subscriptions go on. Each is named as `database: name`.
+fn warn_of_subscriptions(session: &ClusterSession<'_>, subscriptions: &[String]) -> Result<(), CtlError> {
+    let cluster = session.cluster;
+    let repair = |subscription: &String| match subscription.rsplit_once(": ") {
+        Some((database, name)) if name == object_name(database) => {
+            format!(
+                "the link {database} may lack rows; when it runs again: pgherdctl link compare {cluster} {}",
+                shell_quote(database)
+            )
+        }
+        Some(_) | None => format!("empty the tables of subscription {subscription}, and create it again"),
+    };
+    if subscriptions.is_empty() {
+        return Ok(());
+    }
+    subscriptions.iter().try_for_each(|subscription| session.warn(&repair(subscription)))?;
+    session.warn(&format!(
+        "no subscription runs until: pgherdctl edit-config {cluster} --force -p {SUBSCRIPTION_WORKERS}=null && \
+         pgherdctl restart {cluster} --force"
+    ))
+}
 
 /// Runs `upgrade --back`. Once ordered, the members do everything, so the same command only waits again.
 pub(super) async fn back(
@@ -74,14 +98,7 @@ async fn carry_out(session: &ClusterSession<'_>, plan: &WayBackPlan) -> Result<E
     if end.is_ok() {
         ports.follower.until_whole(session).await?;
     }
-    if !plan.upgrade.subscriptions.is_empty() {
-        session.warn(&format!(
-            "no subscription runs. Empty their tables and create them again ({}); then: pgherdctl edit-config {cluster} \
-             --force -p {SUBSCRIPTION_WORKERS}=null && pgherdctl restart {cluster} --force",
-            plan.upgrade.subscriptions.join(", "),
-            cluster = session.cluster
-        ))?;
-    }
+    warn_of_subscriptions(session, &plan.upgrade.subscriptions)?;
     match end {
         Err(error) if error.exit() == Exit::Partly => {
             replicas::report_behind(session, &behind, "old").map(|()| Exit::Partly)
