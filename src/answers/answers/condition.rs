@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::str::FromStr;
 
 use crate::conditions::{Facts, Health, Impact, Kind};
-use crate::view::{MembersView, NO_ANSWER, Row, ShownRole, ViewSource, in_state};
+use crate::view::{MembersView, NO_ANSWER, Part, Row, ShownRole, ViewSource, in_state};
+use pgherd_cluster::tags::is_truthy;
 use pgherd_cluster::{CHOOSING_WITNESSES, Lsn, NO_STANDBY, Tags};
 
 /// A condition for a cluster or one of its members.
@@ -165,11 +166,18 @@ fn is_awaited(kind: &Kind) -> bool {
     kind.impact == Impact::Outage || kind.holds_up.is_some() || matches!(kind.topic, "members" | "dcs")
 }
 
-/// Until the leader of a standby site streams, its members may have commits that a rewind is about to remove.
+/// Until a standby leader streams, the address of its source may be wrong, and its members may have commits that a
+/// rewind is about to remove. One that only has a `restore_command` never streams.
 fn awaited_writer(view: &MembersView) -> Option<String> {
-    let report = view.site_report().filter(|report| report.writer != report.here)?;
-    let leader = view.rows().find(|row| row.role.is_leader() && row.state != "streaming")?;
-    Some(format!("{} does not stream from site {}", leader.name, report.writer))
+    let site = view.site_report().filter(|report| report.writer != report.here);
+    let has_address = |part: &&Part| {
+        let section = part.config.get("standby_cluster");
+        site.is_some() || ["host", "port"].iter().any(|key| section.and_then(|it| it.get(key)).is_some_and(is_truthy))
+    };
+    let mut rows = view.parts.iter().filter(has_address).flat_map(|part| &part.rows);
+    let leader = rows.find(|row| row.role.is_leader() && row.state != "streaming")?;
+    let source = site.map_or_else(|| "the cluster that it follows".to_owned(), |it| format!("site {}", it.writer));
+    Some(format!("{} does not stream from {source}", leader.name))
 }
 
 /// Why fast failover is off, if that ends by itself within seconds.
@@ -263,18 +271,24 @@ mod tests {
     }
 
     #[test]
-    fn healthy_waits_until_a_standby_site_streams() {
-        for (writer, state, is_met) in
-            [("east", "streaming", true), ("east", "in archive recovery", false), ("west", "in archive recovery", true)]
-        {
-            let report = json!({"here": "west", "other": "east", "writer": writer, "has_primary": true});
-            let leader = [("sites", report), ("role", json!("standby_leader")), ("replication_state", json!(state))];
+    fn healthy_waits_until_a_standby_leader_streams() {
+        for (writer, setting, state, is_met) in [
+            (Some("east"), "host", "streaming", true),
+            (Some("east"), "restore_command", "in archive recovery", false),
+            (None, "host", "streaming", true),
+            (None, "host", "in archive recovery", false),
+            (None, "port", "in archive recovery", false),
+            (None, "restore_command", "in archive recovery", true),
+        ] {
+            let report = writer.map(|it| json!({"here": "west", "other": "east", "writer": it, "has_primary": true}));
+            let leader =
+                [("sites", json!(report)), ("role", json!("standby_leader")), ("replication_state", json!(state))];
             let site = leader.into_iter().fold(cluster(), |site, (name, value)| site.member_field("a", name, value));
-            let settings = json!({"standby_cluster": {"host": "east1"}}).as_object().cloned();
+            let settings = json!({"standby_cluster": {setting: "1"}}).as_object().cloned();
             let site =
                 site.with(|view| view.config = Some(ConfigKey { version: Version::default(), document: settings }));
             let view = members("demo", Groups::Plain, &site.build(), false);
-            assert_eq!(awaited_writer(&view).is_none(), is_met, "{writer} writes, and the leader is {state}");
+            assert_eq!(awaited_writer(&view).is_none(), is_met, "{writer:?}, {setting}, {state}");
         }
     }
 

@@ -175,9 +175,12 @@ async fn change(
     let session = ClusterSession::new(context, cluster, context.default_group())?;
     let view = session.load_known().await?;
     let leader = find_leader(&view, direction)?;
-    if Mode::of(view.config_document()).is_paused && !is_forced {
-        let error = CtlError::new(format!("in maintenance mode, no agent carries out a {}", direction.noun));
-        return Err(error.next(format!("pgherdctl resume {cluster}")));
+    if Mode::of(view.config_document()).is_paused {
+        let why = format!("in maintenance mode, no agent carries out a {}", direction.noun);
+        if !is_forced {
+            return Err(CtlError::new(why).next(format!("pgherdctl resume {cluster}")));
+        }
+        session.warn(&format!("{why}; it begins after: pgherdctl resume {cluster}"))?;
     }
     if section.is_null() {
         let mut document = view.config_document().cloned().unwrap_or_default();
