@@ -70,6 +70,11 @@ pub trait PasswordPorts {
 
     /// Asks the present leaders. Only called for the password of a role.
     async fn stored(&mut self) -> StoredPassword;
+
+    /// The other site, if that has become the writer.
+    async fn other_writer(&mut self) -> Option<String> {
+        None
+    }
 }
 
 /// What is changed, and the words for the outcome.
@@ -99,13 +104,15 @@ pub struct PasswordChange<'a, P> {
     plan: &'a PasswordPlan,
     /// The members without the new password, as of the last check.
     missing: Vec<(MemberName, CheckFailure)>,
+    /// The site that has taken over while this one waited. Only that site can set a password now.
+    other_writer: Option<String>,
 }
 
 impl<'a, P: PasswordPorts> PasswordChange<'a, P> {
     /// Changes nothing yet.
     pub fn new(ports: &'a mut P, plan: &'a PasswordPlan) -> Self {
         let unchecked = |name: &MemberName| (name.clone(), CheckFailure::Unknown("it was not checked".to_owned()));
-        Self { ports, plan, missing: plan.members.iter().map(unchecked).collect() }
+        Self { ports, plan, missing: plan.members.iter().map(unchecked).collect(), other_writer: None }
     }
 
     async fn await_files(&mut self, record: &RunRecord) {
@@ -117,7 +124,10 @@ impl<'a, P: PasswordPorts> PasswordChange<'a, P> {
                 }
             }
             let left = self.plan.within.saturating_sub(began.elapsed());
-            if self.missing.is_empty() || left.is_zero() {
+            if self.plan.role.is_some() {
+                self.other_writer = self.ports.other_writer().await;
+            }
+            if self.missing.is_empty() || left.is_zero() || self.other_writer.is_some() {
                 return;
             }
             if record.cancellation().run_until_cancelled(sleep(CHECK_INTERVAL.min(left))).await.is_none() {
@@ -192,7 +202,9 @@ impl<P: PasswordPorts> Procedure for PasswordChange<'_, P> {
         match at.last.map(|(phase, _)| phase) {
             None => Next::Do(PasswordPhase::Set),
             Some(PasswordPhase::Set) => Next::Do(PasswordPhase::AwaitFiles),
-            Some(PasswordPhase::AwaitFiles) if is_unused => Next::Do(PasswordPhase::TakeBack),
+            Some(PasswordPhase::AwaitFiles) if is_unused && self.other_writer.is_none() => {
+                Next::Do(PasswordPhase::TakeBack)
+            }
             Some(PasswordPhase::AwaitFiles | PasswordPhase::TakeBack) => Next::Conclude,
         }
     }
@@ -215,7 +227,12 @@ impl<P: PasswordPorts> Procedure for PasswordChange<'_, P> {
     }
 
     fn postcondition(&self, at: &Position<Self>, stored: &Self::Seen) -> Result<String, Shortfall> {
-        let PasswordPlan { role, setting, within, .. } = self.plan;
+        let PasswordPlan { role, setting, within, options_to_continue, .. } = self.plan;
+        if let Some(site) = &self.other_writer {
+            return Err(Shortfall::unknown("it is not known here which password the role has")
+                .because(format!("site {site} has become the writer"))
+                .next(format!("unless that is done, run the command in site {site}, with {options_to_continue}")));
+        }
         match (at.last, role) {
             (None | Some((PasswordPhase::Set, PhaseEnd::Open | PhaseEnd::Failed)), _) => {
                 Err(Shortfall::failed("the password was not changed"))

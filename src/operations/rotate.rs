@@ -172,7 +172,8 @@ impl<'a> AuthorityRotation<'a> {
         let stop = |why| self.shortfall(notes, hosts, why);
         let is_new = |host: &RotatingHost| !is_among(&host.name, &self.order.hosts);
         if let Some(why) = listed(hosts, |host| is_new(host).then(|| "it has joined since the order".to_owned())) {
-            return Some(stop(why));
+            let next = "a repetition gives it the new secrets, so `forget` a host that you do not know. Then";
+            return Some(stop(why).next(format!("{next} repeat it: {}", self.command())));
         }
         if let Some(why) = listed(hosts, |host| host.report.as_ref().ok()?.obstacle.clone()) {
             return Some(stop(why));

@@ -4,12 +4,15 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use pgherd::cluster::MemberName;
+use pgherd::cluster::operations::order::{Order, OrderTerms};
 use pgherd::operations::password::{CheckFailure, PasswordPlan, PasswordPorts, StoredPassword};
 use tokio::time::Instant;
 
 use super::client::ModelClient;
 use super::replicated::Replicated;
+use super::stage::Stage;
 use crate::server::Server;
+use crate::simulation::SimResult;
 
 /// The time that the operator needs for each file.
 const FILE_TIME: Duration = Duration::from_secs(2);
@@ -21,6 +24,7 @@ pub(super) struct RolePassword {
     told_at: Mutex<Option<Instant>>,
     /// The operator leaves the files as they are.
     pub(super) is_ignored: Mutex<bool>,
+    other_writer: Mutex<Option<String>>,
 }
 
 impl RolePassword {
@@ -83,6 +87,10 @@ impl PasswordPorts for ModelClient {
         if fits { Ok(()) } else { Err(CheckFailure::NoLogin("wrong password".to_owned())) }
     }
 
+    async fn other_writer(&mut self) -> Option<String> {
+        self.models.password.other_writer.lock().clone()
+    }
+
     async fn stored(&mut self) -> StoredPassword {
         match self.models.password.is_new.read(&self.servers).await {
             Ok(true) => StoredPassword::New,
@@ -90,4 +98,20 @@ impl PasswordPorts for ModelClient {
             Err(why) => StoredPassword::Unknown(why),
         }
     }
+}
+
+#[test]
+fn a_change_of_a_password_ends_when_another_site_has_taken_over() {
+    let ended: SimResult = crate::seeds::in_paused_time(async {
+        let mut stage = Stage::new().await?;
+        *stage.models.password.is_ignored.lock() = true;
+        let id = stage.give(&Order::RotatePassword, OrderTerms::default()).await?.unwrap();
+        stage.until("the wait", |stage| super::phase(stage, &id) == "await_files").await?;
+        *stage.models.password.other_writer.lock() = Some("west".to_owned());
+        stage.run_for(Duration::from_secs(5)).await?;
+        let advice = stage.run(&id).outcome.and_then(|outcome| outcome.next);
+        assert!(advice.is_some_and(|it| it.contains("in site west")), "{:?}", stage.run(&id));
+        Ok(())
+    });
+    ended.unwrap();
 }

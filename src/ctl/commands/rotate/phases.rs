@@ -13,6 +13,7 @@ use pgherd_api::login::DatabaseUser;
 use pgherd_cluster::MemberName;
 use pgherd_cluster::operations::order::{Order, OrderTerms};
 use pgherd_cluster::rotation::sharing_groups;
+use pgherd_cluster::sites::SiteRecord;
 use pgherd_operations::password::{CheckFailure, PasswordChange, PasswordPlan, PasswordPorts, StoredPassword};
 
 /// The password that is changed.
@@ -134,6 +135,12 @@ impl PasswordPorts for PasswordRequests<'_> {
         // The last line reports a closed stdout.
         let _ = session.member_result(member, &format!("{member} has the new password"));
         Ok(())
+    }
+
+    async fn other_writer(&mut self) -> Option<String> {
+        SiteRecord::of(&self.rotation.view)?;
+        let record = SiteRecord::of(&self.rotation.session.load().await.ok()?)?;
+        (!record.writes()).then_some(record.other.name)
     }
 
     async fn stored(&mut self) -> StoredPassword {
