@@ -8,9 +8,11 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use serde_json::json;
 use tokio::time::Instant;
 
 use super::Link;
+use super::closed::ClosedState;
 use super::database::LinkDatabase;
 use super::error::LinkError;
 use super::tables::{LinkTable, LinkTables};
@@ -19,6 +21,7 @@ use pgherd_answers::exit::Exit;
 use pgherd_answers::view::copied;
 use pgherd_cluster::copying::CopyProgress;
 use pgherd_cluster::link::LinkSide::{self, Source, Target};
+use pgherd_operations::link::turns::TurnStore as _;
 
 /// The most buckets of a table, and the bytes of a smaller table for each.
 const MAX_BUCKETS: u64 = 16_384;
@@ -71,6 +74,14 @@ pub(super) struct ComparedTable {
     pub(super) undecided: usize,
     /// More than [`MAX_KEYS`] keys were suspected.
     pub(super) is_incomplete: bool,
+}
+
+/// What a comparison that holds vouches for.
+pub(super) struct StartingPoint {
+    turn: u64,
+    basis: [String; 2],
+    history: [String; 2],
+    closed: Option<ClosedState>,
 }
 
 /// The hash of a key, the key, and the hash of the row.
@@ -230,17 +241,35 @@ impl Link<'_> {
         tokio::try_join!(self.on(Source).value(&query), self.on(Target).value(&query)).map(Into::into)
     }
 
-    /// Records the [`Self::basis`] at the beginning of a comparison that found no difference. `None`: rows may differ.
-    pub(super) async fn record_comparison(&self, basis: Option<[String; 2]>) -> Result<(), LinkError> {
-        self.settings.borrow_mut().compared.clone_from(&basis);
-        self.patch(&serde_json::json!({"compared": basis})).await
+    /// The state of both sides at the beginning of a comparison.
+    pub(super) async fn starting_point(&self) -> Result<StartingPoint, LinkError> {
+        let turn = self.pair.read().await?;
+        let closed =
+            if self.settings().is_both_ways { None } else { Some(self.closed_state(turn.writer.other()).await?) };
+        Ok(StartingPoint { turn: turn.number, basis: self.basis().await?, history: self.history().await?, closed })
+    }
+
+    /// Records the start of a comparison that found no difference. `None`: rows may differ.
+    pub(super) async fn record_comparison(&self, start: Option<StartingPoint>) -> Result<(), LinkError> {
+        let Some(StartingPoint { turn, basis, history, closed }) = start else {
+            self.settings.borrow_mut().compared = None;
+            return self.patch(&json!({"compared": null})).await;
+        };
+        // A cut-over may have run beside the comparison, and has then recorded the closed side itself.
+        let closed = if self.pair.read().await?.number == turn { closed } else { self.settings().closed };
+        self.save(|settings| (settings.history, settings.closed) = (Some(history), closed)).await?;
+        // These two are written even if this command has read the same values, because another may have changed them.
+        self.patch(&json!({"compared": basis, "is_in_doubt": false})).await?;
+        let mut settings = self.settings.borrow_mut();
+        (settings.compared, settings.is_in_doubt) = (Some(basis), false);
+        Ok(())
     }
 }
 
 /// Runs `link compare`.
 pub async fn run(link: &Link<'_>) -> Result<(LinkComparison, Exit), LinkError> {
     let publishers = link.streaming().await?;
-    let (basis, tables) = (link.basis().await?, link.both_tables().await?);
+    let (start, tables) = (link.starting_point().await?, link.both_tables().await?);
     let pairs = link.pairs(&tables, &publishers).await?;
     link.catch_up(&publishers).await?;
     let (mut meter, mut done, mut differences) = (WorkMeter::new(), 0, Vec::new());
@@ -270,7 +299,7 @@ pub async fn run(link: &Link<'_>) -> Result<(LinkComparison, Exit), LinkError> {
     } else {
         (if differences.is_empty() { Exit::Done } else { Exit::Warning }, None)
     };
-    link.record_comparison(next.is_none().then_some(basis)).await?;
+    link.record_comparison(next.is_none().then_some(start)).await?;
     let (cluster, equal_tables) = (link.label(Target).to_owned(), pairs.len() - differences.len());
     let excluded = link.settings().excluded.into_iter().collect();
     Ok((LinkComparison { cluster, link: link.dbname.clone(), equal_tables, differences, excluded, next }, exit))

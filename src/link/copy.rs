@@ -10,7 +10,8 @@ use super::error::LinkError;
 use super::obstacles::LinkObstacle;
 use super::record::{LIMIT, LinkSecrets, LinkSettings, Risk, side_objects};
 use super::roles::{RoleItem, RolePlan};
-use super::status::some_of;
+use super::schema::ViewRows;
+use super::status::{REPORT_LIMIT, some_of};
 use super::tables::{LinkTables, oids, uncarried};
 use super::{Link, TargetCluster, cancellable};
 use pgherd_answers::exit::Exit;
@@ -24,8 +25,9 @@ use pgherd_operations::link::LinkPorts;
 use pgherd_operations::link::copy::{CopyPhase, CopySeen, TableCopy};
 use pgherd_operations::link::turns::TurnStore as _;
 use pgherd_operations::record::RunRecord;
+use pgherd_postgres::queries::COPY_ERRORS;
 
-/// After that many failed attempts to copy a table, the command stops waiting. A failover costs fewer.
+/// After that many failed attempts to copy a table, or to look at the copy, the command stops waiting. A failover costs fewer.
 const MAX_FAILURES: u64 = 10;
 
 /// From this version on, PostgreSQL counts them.
@@ -56,6 +58,8 @@ struct LinkCopy<'a> {
     last: (usize, u64),
     /// PostgreSQL's count of failures when that number last changed.
     failures: u64,
+    /// The looks in a row in which a server has refused a statement.
+    failed_looks: u64,
 }
 
 impl Link<'_> {
@@ -152,12 +156,14 @@ impl Link<'_> {
     async fn plan(&self) -> Result<String, LinkError> {
         let (source, is_both_ways) = (self.on(Source), self.settings().is_both_ways);
         let mut obstacles = self.program_obstacles().await?;
-        let (tables, roles) = (self.tables(Source).await?, RolePlan::read(self).await?);
+        let (tables, roles) = (self.tables(Source).await?, RolePlan::read(self, None).await?);
         obstacles.extend(self.dump_programs().await.err().map(Into::into));
         obstacles.extend(self.server_obstacles(Source).await?);
         obstacles.extend(self.table_obstacles(Source, &tables).await?);
         obstacles.extend(roles.obstacles(self));
+        obstacles.extend(self.owner_obstacles().await?);
         obstacles.extend(self.check_obstacles(&tables).await?);
+        obstacles.extend(self.expression_obstacles(&tables).await?);
         if is_both_ways {
             obstacles.extend(self.server_obstacles(Target).await?);
             obstacles.extend(self.survival_obstacles().await?);
@@ -166,7 +172,7 @@ impl Link<'_> {
         }
         self.refuse("nothing was changed", obstacles)?;
         self.operator.result("The link will not carry:")?;
-        let always = ["later changes of the schema and of roles, and the settings of the server".to_owned()];
+        let always = ["later changes of the schema and of permissions, and the settings of the server".to_owned()];
         let left_out = self.left_out(Source, &tables).await?.into_iter().map(|it| it.text);
         for text in always.into_iter().chain(left_out).chain(roles.texts(RoleItem::LeftOut)) {
             self.operator.result(&format!("  {text}"))?;
@@ -174,9 +180,23 @@ impl Link<'_> {
         if is_both_ways {
             self.warn_of_constraints(&tables).await?;
         }
+        if !roles.texts(RoleItem::Created).is_empty() {
+            self.warn_of_open_databases().await?;
+        }
         self.warn_of_restarts(Source).await?;
         let size = self.sizes(Source).await?.into_iter().filter(|it| tables.contains_key(&it.0)).map(|it| it.1).sum();
         Ok(format!("copy {} with {} from {}", counted(tables.len(), "table"), bytes(size), source.label()))
+    }
+
+    /// Copies the roles that have got rights on the source, and the passwords that have changed on the writer.
+    async fn carry_roles(&self, writer: LinkSide) -> Result<(), LinkError> {
+        let missing = if writer == Source { self.missing_roles().await? } else { Vec::new() };
+        if !missing.is_empty() {
+            let left_out = self.copy_roles(Some(&missing)).await?.texts(RoleItem::LeftOut);
+            left_out.iter().try_for_each(|text| self.operator.warn(&format!("the link does not carry {text}")))?;
+            self.warn_of_open_databases().await?;
+        }
+        self.carry_passwords(writer).await
     }
 
     /// Fails unless the source is free for a new link.
@@ -226,6 +246,7 @@ impl LinkCopy<'_> {
             link.remove_stream(turn.writer.other()).await?;
         }
         if !is_new {
+            link.carry_roles(turn.writer).await?;
             link.carry_tables(&publishers).await?;
         }
         for from in publishers {
@@ -247,7 +268,7 @@ impl LinkCopy<'_> {
             }
             // A copied table becomes ready with the next change.
             link.mark(from).await?;
-            let query = format!("SELECT sync_error_count FROM pg_stat_subscription_stats WHERE subid = {}", found.oid);
+            let query = format!("SELECT {COPY_ERRORS} FROM pg_stat_get_subscription_stats({}) e", found.oid);
             let failures =
                 if subscriber.facts().await?.version < COUNTS_FAILURES { 0 } else { subscriber.value(&query).await? };
             let now = (found.unready.len(), found.unready.iter().filter_map(|name| arrived.get(name)).sum());
@@ -255,7 +276,8 @@ impl LinkCopy<'_> {
             if before.0 != now.0 {
                 self.failures = failures;
             } else if failures >= self.failures + MAX_FAILURES {
-                return Ok(CopySeen::Failing(format!("PostgreSQL fails to copy {}", some_of(&found.unready))));
+                let cause = link.last_error(from, REPORT_LIMIT).await.map(|it| format!(": {it}")).unwrap_or_default();
+                return Ok(CopySeen::Failing(format!("PostgreSQL fails to copy {}{cause}", some_of(&found.unready))));
             }
             let lacking = |name| Some(self.sizes[from].get(name)?.saturating_sub(*arrived.get(name)?));
             let total: u64 = self.sizes[from].values().sum();
@@ -286,7 +308,10 @@ impl LinkCopy<'_> {
         let opens = turn.phase == LinkPhase::Copying && publishers.len() > 1;
         if opens {
             link.divide_sequences().await?;
-            link.refresh_views(Target).await?;
+            link.refresh_views(Target, ViewRows::Kept).await?;
+            let obstacles = link.access_obstacles(Source).await?;
+            link.warn_of_accepted(&obstacles)?;
+            link.refuse(&format!("{} stays closed", link.label(Target)), obstacles)?;
             link.start_stream(Target, false).await?;
         }
         link.catch_up(&publishers).await?;
@@ -306,8 +331,18 @@ impl LinkPorts<CopyPhase, CopySeen> for LinkCopy<'_> {
         Ok(match (self.has_schema, self.is_subscribed) {
             (false, _) => CopySeen::NoSchema,
             (true, false) => waiting("it has not begun".to_owned()),
-            // A side may be changing its leader.
-            (true, true) => Box::pin(self.progress()).await.unwrap_or_else(|error| waiting(error.to_string())),
+            (true, true) => match Box::pin(self.progress()).await {
+                Ok(seen) => {
+                    self.failed_looks = 0;
+                    seen
+                }
+                Err(error) => {
+                    // A side that changes its leader loses connections, but does not keep refusing a statement.
+                    self.failed_looks = if error.exit == Exit::Failed { self.failed_looks + 1 } else { 0 };
+                    let text = error.to_string();
+                    if self.failed_looks < MAX_FAILURES { waiting(text) } else { CopySeen::Failing(text) }
+                }
+            },
         })
     }
 
@@ -325,7 +360,8 @@ impl LinkPorts<CopyPhase, CopySeen> for LinkCopy<'_> {
 
 async fn carry_out(link: &Link<'_>, has_schema: bool, order: Order) -> Result<Exit, LinkError> {
     let (meter, sizes) = (WorkMeter::new(), Default::default());
-    let mut ports = LinkCopy { link, has_schema, is_subscribed: false, meter, sizes, last: (0, 0), failures: 0 };
+    let mut ports =
+        LinkCopy { link, has_schema, is_subscribed: false, meter, sizes, last: (0, 0), failures: 0, failed_looks: 0 };
     let advice = format!(
         "PostgreSQL keeps trying, and the subscriber's log names errors. Repeat the command, or give up: {}",
         link.command("drop")
@@ -343,6 +379,10 @@ async fn carry_out(link: &Link<'_>, has_schema: bool, order: Order) -> Result<Ex
         link.operator.warn(&remark.text)?;
         remark.next.iter().try_for_each(|next| link.operator.verbatim(&format!("  -> {next}")))?;
     }
+    if let Err(doubt) = link.check_history().await {
+        link.operator.warn(&doubt.to_string())?;
+        doubt.hint.iter().try_for_each(|next| link.operator.verbatim(&format!("  -> {next}")))?;
+    }
     Ok(if entry.problems.is_empty() { end } else { Exit::Partly })
 }
 
@@ -350,6 +390,10 @@ fn take_options(link: &Link<'_>, terms: &CopyTerms<'_>) {
     let mut settings = link.settings.borrow_mut();
     settings.excluded.extend(terms.exclude.iter().cloned());
     settings.accepted.extend(terms.accept);
+}
+
+fn new_password() -> Result<String, LinkError> {
+    random::password().map_err(|error| LinkError::new("no random password").because(error))
 }
 
 async fn new_link<'a>(target: &'a TargetCluster<'a>, dbname: &str) -> Result<Link<'a>, LinkError> {
@@ -368,8 +412,7 @@ async fn new_link<'a>(target: &'a TargetCluster<'a>, dbname: &str) -> Result<Lin
         let error = LinkError::new(format!("cluster {} has a database {dbname} already", target.end.name));
         return Err(error.next("a link creates its database: drop that one, or choose another name"));
     }
-    let password = random::password().map_err(|error| LinkError::new("no random password").because(error))?;
-    let secrets = LinkSecrets { source: given.keywords, password, kept: Vec::new() };
+    let secrets = LinkSecrets { source: given.keywords, password: new_password()?, kept: Vec::new() };
     let settings = LinkSettings { context: given.context, ..LinkSettings::default() };
     Ok(target.assemble(random::short_id(), database, settings, secrets).await)
 }
@@ -391,7 +434,7 @@ pub async fn create<'a>(
         return Err(error.next(format!("{}; then drop the copy, and create the link again", link.command("drop"))));
     }
     if has_schema && phase != LinkPhase::Copying {
-        return refresh(&link, terms, None).await;
+        return refresh(link, terms, None).await;
     }
     take_options(&link, terms);
     link.settings.borrow_mut().is_both_ways |= is_both_ways;
@@ -407,7 +450,9 @@ pub async fn create<'a>(
 }
 
 /// Runs `link refresh`. `is_fast`: `None` leaves that as it is.
-pub async fn refresh(link: &Link<'_>, terms: &CopyTerms<'_>, is_fast: Option<bool>) -> Result<Exit, LinkError> {
+pub async fn refresh(mut link: Link<'_>, terms: &CopyTerms<'_>, is_fast: Option<bool>) -> Result<Exit, LinkError> {
+    link.secrets.password = new_password()?;
+    let link = &link;
     let publishers = link.streaming().await?;
     link.check_names(&publishers, terms.exclude).await?;
     take_options(link, terms);
@@ -417,12 +462,12 @@ pub async fn refresh(link: &Link<'_>, terms: &CopyTerms<'_>, is_fast: Option<boo
         if link.subscription(*from).await?.is_none_or(|found| found.is_enabled) {
             link.check_stream(*from).await?;
         } else {
-            link.record_comparison(None).await?;
+            link.doubt().await?;
         }
     }
     let new = Vec::from_iter(link.new_tables(&link.both_tables().await?, &publishers).await?.into_keys());
     let copy = if new.is_empty() { String::new() } else { format!(", and copy {}", some_of(&new)) };
-    if !link.confirm(&format!("update the addresses and settings of link {}{copy}", link.dbname)).await? {
+    if !link.confirm(&format!("update the addresses, roles and settings of link {}{copy}", link.dbname)).await? {
         return Ok(Exit::Done);
     }
     Box::pin(carry_out(link, true, Order::RefreshLink { link: link.dbname.clone() })).await

@@ -4,12 +4,14 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
+use super::closed::WriteLock;
 use super::database::LinkDatabase;
 use super::ends;
 use super::error::{LinkError, Look};
 use super::obstacles::LinkObstacle;
 use super::ports::{Clients, Operator};
 use super::record::{self, FORCED_TURN, LinkSideRow, Reopening, Risk};
+use super::schema::ViewRows;
 use super::{Link, cancellable};
 use pgherd_answers::exit::Exit;
 use pgherd_answers::view::counted;
@@ -29,6 +31,9 @@ const LAG_LIMIT: Duration = Duration::from_secs(60);
 
 /// The time limit while clients wait for the decision.
 const DRAIN_LIMIT: Duration = Duration::from_secs(10);
+
+/// The beginning of the error for obstacles.
+const REFUSED: &str = "there was no cut-over";
 
 /// What the operator asks of a cut-over.
 pub struct CutoverTerms<'a> {
@@ -69,22 +74,26 @@ impl Switching<'_> {
     }
 
     /// Changes nothing.
-    async fn check(&self) -> Result<(), LinkError> {
+    async fn obstacles(&self) -> Result<Vec<LinkObstacle>, LinkError> {
         let (link, to, from) = (self.link, self.to, self.to.other());
         link.streaming().await?;
         link.check_stream(from).await?;
         let tables = link.both_tables().await?;
         let failures = [link.check_limits(&self.turn).await, link.check_tables(&tables, from).await];
         let mut found = Vec::from_iter(failures.into_iter().filter_map(Result::err).map(LinkObstacle::from));
-        found.extend(
-            self.check_comparison().await.err().map(|error| LinkObstacle::from(error).unless_accepted(Risk::Rows)),
-        );
+        let rows = async {
+            link.check_history().await?;
+            link.check_closed(&self.turn).await?;
+            self.check_comparison().await
+        };
+        found.extend(rows.await.err().map(|error| LinkObstacle::from(error).unless_accepted(Risk::Rows)));
         if to == Target {
             found.extend(link.check_members().await.err().map(LinkObstacle::from));
         }
         let unequal =
             |text| LinkObstacle::new(text, "make the same change on both sides").unless_accepted(Risk::Schema);
         found.extend(link.schema_differences().await?.into_iter().map(unequal));
+        found.extend(link.access_obstacles(from).await?);
         found.extend(link.table_obstacles(from, &tables[from]).await?);
         found.extend(link.session_obstacles(from).await?);
         found.extend(link.right_obstacles(to == Target && !self.terms.no_way_back).await?);
@@ -92,7 +101,30 @@ impl Switching<'_> {
             let back = link.server_obstacles(to).await?.into_iter().chain(link.table_obstacles(to, &tables[to]).await?);
             found.extend(back.map(|obstacle| obstacle.or("--no-way-back")));
         }
-        link.refuse("there was no cut-over", found)
+        Ok(found)
+    }
+
+    /// The checks before the operator's answer. A dry run also tries what only the preparation would find.
+    async fn check_first(&self) -> Result<(), LinkError> {
+        let (link, to, obstacles) = (self.link, self.to, Box::pin(self.obstacles()).await?);
+        link.warn_of_accepted(&obstacles)?;
+        let note = (link.on(to).lock().await? == WriteLock::On)
+            .then(|| format!("; {} is read-only unless you begin with BEGIN READ WRITE", link.label(to)));
+        link.refuse(REFUSED, obstacles).map_err(|error| {
+            let next = error.hint.clone().unwrap_or_default() + &note.unwrap_or_default();
+            error.next(next)
+        })?;
+        if link.operator.is_dry_run() {
+            link.refresh_views(to, ViewRows::Discarded).await?;
+            if to == Target && !self.terms.no_way_back {
+                let failure = link.try_way_back().await.err();
+                link.refuse(REFUSED, Vec::from_iter(failure.map(|it| LinkObstacle::from(it).or("--no-way-back"))))?;
+            }
+        }
+        self.clients.check(&link.target.end.view).await?;
+        link.warn_of_leftovers(to.other()).await?;
+        link.warn_of_access(to.other()).await?;
+        if self.terms.no_way_back { Ok(()) } else { link.warn_of_restarts(to).await }
     }
 
     async fn prepare(&mut self) -> Result<(), LinkError> {
@@ -109,12 +141,13 @@ impl Switching<'_> {
             link.await_slot_copies(to, true).await?;
         }
         link.catch_up(&[from]).await?;
-        link.refresh_views(to).await?;
+        link.refresh_views(to, ViewRows::Kept).await?;
         // A missing right shows now, and the caches are warm when clients wait.
         link.copy_sequences(to, self.turn.number).await?;
         // The operator's answer and the work above may have taken long.
         self.checked = link.catalog_version(from).await?;
-        Box::pin(self.check()).await?;
+        link.carry_passwords(from).await?;
+        link.refuse(REFUSED, Box::pin(self.obstacles()).await?)?;
         let slow = || {
             let next = format!("repeat the command when less is written, or first: {} --fast", link.command("refresh"));
             LinkError::new(format!("the lag has not fallen below {} s", MAX_LAG.as_secs())).next(next)
@@ -165,6 +198,7 @@ impl Switching<'_> {
         if self.terms.no_way_back || link.subscription(to).await?.is_none() {
             link.remove_stream(to).await?;
             link.save(|settings| settings.has_no_way_back = true).await?;
+            link.count_changes(to.other()).await?;
         } else {
             link.enable(to, turn.position.as_deref()).await?;
             link.catch_up(&[to]).await.map_err(|error| {
@@ -236,7 +270,10 @@ impl SwitchPorts for Switching<'_> {
 
     async fn check_unchanged(&self, from: LinkSide) -> Result<(), LinkError> {
         if self.link.catalog_version(from).await? != self.checked {
-            return Err(LinkError::new(format!("the tables of {} have just changed", self.link.label(from))));
+            return Err(LinkError::new(format!(
+                "the tables or the roles of {} have just changed",
+                self.link.label(from)
+            )));
         }
         self.check_comparison().await
     }
@@ -289,12 +326,7 @@ pub async fn run<'a>(
         LinkPhase::Creating | LinkPhase::Copying | LinkPhase::CutOver => link.unfinished(&turn).map_or(Ok(()), Err)?,
         LinkPhase::Streaming if turn.writer != to => {
             operator.check_claims(terms.force).await?;
-            Box::pin(ports.check()).await?;
-            clients.check(&link.target.end.view).await?;
-            link.warn_of_leftovers(turn.writer).await?;
-            if !terms.no_way_back {
-                link.warn_of_restarts(to).await?;
-            }
+            Box::pin(ports.check_first()).await?;
         }
         LinkPhase::Streaming | LinkPhase::Closing | LinkPhase::Reopening => drop(link.check_source().await?),
     }

@@ -1,5 +1,6 @@
--- The objects of a database, each with a hash of its definition, owner and permissions, in words that are mostly the same
--- in every version. $1: relations.sql. $2: the name of the link's role.
+-- The objects of a database, in words that are mostly the same in every version. `shape` is a hash of the definition and
+-- the owner; grants.sql compares the permissions. `hash` also covers these, and links store it for known differences.
+-- $1: relations.sql. $2: the name of the link's role.
 WITH relations AS ($1), objects (class, id, part, owner, acl, definition) AS (
     SELECT tableoid, oid, 0, CASE WHEN nspname <> 'public' THEN nspowner END, coalesce(nspacl, acldefault('n', nspowner)), ''
         FROM pg_namespace WHERE nspname !~ '^(pg_|information_schema$)'
@@ -34,12 +35,20 @@ WITH relations AS ($1), objects (class, id, part, owner, acl, definition) AS (
     ) own (class, id) WHERE id >= 16384
     AND NOT EXISTS (SELECT FROM pg_depend WHERE (classid, objid) = (class, id) AND deptype IN ('e', 'i'))
 )
-SELECT replace(type || ' ' || identity, '"', '') AS object, hashtextextended(replace(concat_ws(' ', definition, owner::regrole, ARRAY(
-    SELECT DISTINCT concat(grantee::regrole, privilege_type, is_grantable) COLLATE "C" FROM aclexplode(nullif(acl, '{}'))
-    WHERE grantee <> grantor AND privilege_type <> 'MAINTAIN' AND pg_get_userbyid(grantee) <> $2 ORDER BY 1)), '"', '') COLLATE "C", 0) AS hash
-FROM objects, pg_identify_object(class, id, part) WHERE identity !~ '^(pgherd_link($|[.])|pg_temp|pg_catalog[.]|information_schema[.])'
-UNION ALL SELECT 'the database, with its settings,', hashtextextended(concat(datdba::regrole, ARRAY(
-    SELECT concat(setrole::regrole, replace(lower(setting), '"', '')) COLLATE "C" FROM pg_db_role_setting, unnest(setconfig) setting
-    -- `other_role.sql` advises this setting for one side.
-    WHERE setdatabase = d.oid AND (setrole, setting) <> (quote_ident(current_user)::regrole::oid, 'role=none')
-    ORDER BY 1)) COLLATE "C", 0) FROM pg_database d WHERE datname = current_database()
+SELECT object, hashtextextended(whole COLLATE "C", 0) AS hash, hashtextextended(coalesce(shape, whole) COLLATE "C", 0) AS shape FROM (
+    SELECT replace(type || ' ' || identity, '"', ''), replace(concat_ws(' ', definition, owner::regrole, ARRAY(
+        SELECT DISTINCT concat(grantee::regrole, privilege_type, is_grantable) COLLATE "C" FROM aclexplode(nullif(acl, '{}'))
+        WHERE grantee <> grantor AND privilege_type <> 'MAINTAIN' AND pg_get_userbyid(grantee) <> $2 ORDER BY 1)), '"', ''),
+        CASE WHEN class <> 'pg_default_acl'::regclass THEN replace(concat_ws(' ', definition, owner::regrole), '"', '') END
+    FROM objects, pg_identify_object(class, id, part) WHERE identity !~ '^(pgherd_link($|[.])|pg_temp|pg_catalog[.]|information_schema[.])'
+    -- These options decide whose rights a view has, and what it lets through.
+    UNION ALL SELECT replace(format('the option %s of view %s', split_part(it, '=', 1), oid::regclass), '"', ''), lower(it), NULL
+        FROM relations, unnest(reloptions) it WHERE relkind = 'v'
+    UNION ALL SELECT replace(format('the attribute LEAKPROOF of function %s', oid::regprocedure), '"', ''), '', NULL
+        FROM pg_proc WHERE proleakproof AND oid IN (SELECT id FROM objects WHERE class = 'pg_proc'::regclass)
+    UNION ALL SELECT 'the database, with its settings,', concat(datdba::regrole, ARRAY(
+        SELECT concat(setrole::regrole, replace(lower(setting), '"', '')) COLLATE "C" FROM pg_db_role_setting, unnest(setconfig) setting
+        -- `other_role.sql` advises the first setting for one side, and `closed.rs` makes the second.
+        WHERE setdatabase = d.oid AND (setrole, setting) NOT IN ((quote_ident(current_user)::regrole::oid, 'role=none'), (0, 'default_transaction_read_only=YES'))
+        ORDER BY 1)), NULL FROM pg_database d WHERE datname = current_database()
+) texts (object, whole, shape)

@@ -8,6 +8,8 @@ WITH relations AS ($1), lost_rows (text) AS (
 ), other_things (text) AS (
     SELECT format('the rows of materialized view %s; a cut-over refreshes it', oid::regclass)
         FROM relations WHERE relkind = 'm' AND relispopulated
+    UNION SELECT format('a TRUNCATE of %s, which stops the link until you drop foreign key %I of %s on the following side', confrelid::regclass, conname, conrelid::regclass)
+        FROM pg_constraint JOIN relations r ON r.oid = conrelid WHERE confrelid = ANY ($2) AND relkind = 'r' AND conrelid <> ALL ($2)
     UNION SELECT format('the invalid index %s', oid::regclass) FROM relations JOIN pg_index ON indexrelid = oid
         WHERE relkind = 'i' AND NOT (indisvalid AND indisready)
     UNION SELECT format('tablespace %I; its objects go to the default one', spcname) FROM relations JOIN pg_tablespace t ON t.oid = reltablespace

@@ -20,13 +20,17 @@ use pgherd_operations::record::RunRecord;
 use pgherd_operations::runner;
 use pgherd_operations::waiter::Waiter;
 
+mod access;
 mod blockers;
+mod closed;
 pub mod compare;
 pub mod copy;
 pub mod cutover;
 mod database;
 pub mod ends;
 mod error;
+mod grants;
+mod history;
 mod obstacles;
 mod pgoutput;
 pub mod ports;
@@ -42,6 +46,7 @@ pub mod status;
 mod stream;
 mod survival;
 mod tables;
+mod trials;
 
 use database::{DatabaseAddress, LinkDatabase, json_literal};
 use ends::ClusterEnd;

@@ -20,7 +20,7 @@ use pgherd_postgres::queries::USER_CODE;
 const OLDEST: u32 = 13;
 
 /// From this version on, a subscription needs no superuser, and applies changes as the owner of each table.
-const APPLIES_AS_OWNER: u32 = 160_000;
+pub(super) const APPLIES_AS_OWNER: u32 = 160_000;
 
 /// For each major version, the first minor one that lets replication into a closed database.
 const PASSES_LIMIT: [u32; 5] = [130_019, 140_016, 150_011, 160_007, 170_003];
@@ -31,12 +31,14 @@ pub(super) const SUPERUSERS: &str = "SELECT rolname::text FROM pg_roles WHERE ro
 const OF_PUBLISHER: [(&str, &str); 2] =
     [("max_replication_slots", "pg_replication_slots"), ("max_wal_senders", "pg_stat_replication")];
 
-/// The same for a subscriber.
-const OF_SUBSCRIBER: [(&str, &str); 3] = [
+/// The limits that a subscriber needs room in, besides that of its origins.
+const OF_SUBSCRIBER: [(&str, &str); 2] = [
     ("max_logical_replication_workers", "pg_subscription WHERE subenabled"),
     ("max_worker_processes", "(SELECT FROM pg_subscription WHERE subenabled UNION ALL SELECT) and_launcher"),
-    ("max_replication_slots", "pg_replication_origin"),
 ];
+
+/// From this version on, replication origins have a limit of their own.
+const LIMITS_ORIGINS: u32 = 180_000;
 
 /// A subscription needs one of each, and one for each of the two tables that it copies at a time.
 const ROOM: u32 = 3;
@@ -51,11 +53,11 @@ pub(super) struct LeftOut {
 
 #[derive(Debug, Default, Deserialize)]
 pub(super) struct LinkObstacle {
-    text: String,
-    next: String,
+    pub(super) text: String,
+    pub(super) next: String,
     /// The OID of the table that `text` is about.
     relation: Option<u32>,
-    risk: Option<Risk>,
+    pub(super) risk: Option<Risk>,
 }
 
 impl LinkObstacle {
@@ -98,12 +100,19 @@ impl Link<'_> {
         if obstacles.is_empty() { Ok(()) } else { Err(error.next("do what the arrows say, and repeat the command")) }
     }
 
+    /// Names the obstacles that this command has accepted, and that the link does not remember.
+    pub(super) fn warn_of_accepted(&self, obstacles: &[LinkObstacle]) -> Result<(), LinkError> {
+        let accepted = self.settings().accepted;
+        let mut named = obstacles.iter().filter(|it| it.risk.is_some_and(|it| !it.lasts() && accepted.contains(&it)));
+        named.try_for_each(|obstacle| self.operator.warn(&format!("accepted: {}", obstacle.text)))
+    }
+
     /// The connection for questions about a whole server. The target's database may not exist yet.
     fn server(&self, side: LinkSide) -> &LinkDatabase {
         [self.on(Source), &self.target.server][side]
     }
 
-    fn setting_advice(&self, side: LinkSide, name: &str, value: &str) -> String {
+    pub(super) fn setting_advice(&self, side: LinkSide, name: &str, value: &str) -> String {
         let Some(end) = self.cluster(side) else {
             return format!("set {name} = {value} in its configuration, and restart it");
         };
@@ -118,7 +127,11 @@ impl Link<'_> {
             let next = self.setting_advice(from, "wal_level", "logical");
             found.push(LinkObstacle::new(format!("{}: wal_level is not logical", self.label(from)), next));
         }
-        let limits = OF_PUBLISHER.map(|it| (from, it)).into_iter().chain(OF_SUBSCRIBER.map(|it| (from.other(), it)));
+        let subscriber = self.server(from.other());
+        let has_own_limit = subscriber.facts().await?.version >= LIMITS_ORIGINS;
+        let origins = if has_own_limit { "max_active_replication_origins" } else { "max_replication_slots" };
+        let of_subscriber = OF_SUBSCRIBER.into_iter().chain([(origins, "pg_replication_origin")]);
+        let limits = OF_PUBLISHER.map(|it| (from, it)).into_iter().chain(of_subscriber.map(|it| (from.other(), it)));
         for (side, (name, users)) in limits {
             let query = format!("SELECT ARRAY[current_setting('{name}')::int, count(*)] FROM {users}");
             let [limit, used]: [u32; 2] = self.server(side).value(&query).await?;
@@ -127,7 +140,6 @@ impl Link<'_> {
                 found.push(LinkObstacle::new(text, self.setting_advice(side, name, &(used + 2 * ROOM).to_string())));
             }
         }
-        let subscriber = self.server(from.other());
         if subscriber.facts().await?.version >= APPLIES_AS_OWNER {
             let [dbname, label] = [&self.on(from.other()).address.dbname, subscriber.label()].map(escape_literal);
             found.extend(subscriber.rows(&filled(include_str!("other_role.sql"), &[&dbname, &label])).await?);
@@ -199,16 +211,24 @@ impl Link<'_> {
         let (own, theirs) = (publisher.texts(SUPERUSERS).await?, subscriber.texts(SUPERUSERS).await?);
         let is_old = subscriber.facts().await?.version < APPLIES_AS_OWNER;
         let trusted = text_array(own.iter().chain(&theirs));
-        let values = [&trusted, "'{}'", &oids(tables.values()), &text_array(&theirs), &is_old.to_string()];
+        let forced = tables.values().find(|table| table.limits_owner);
+        let applies_all = (is_old || forced.is_some()).to_string();
+        let values = [&trusted, "'{}'", &oids(tables.values()), &text_array(&theirs), &applies_all];
         let query = filled(&[USER_CODE, include_str!("foreign_code.sql")].concat(), &values);
         let text =
             format!("can run the code of another role, with the rights of a superuser of {}", subscriber.label());
         let obstacle = |Exposed { relation, name }| {
             let is_table = tables.values().any(|table| table.oid == relation);
             let text = if is_table { text.clone() } else { format!("materialized view {name} {text}") };
-            let next = match is_old && is_table {
-                true => format!("upgrade {} to PostgreSQL 16 or later", subscriber.label()),
-                false => "give it an owner who is no superuser".to_owned(),
+            let next = match forced {
+                Some(forced) if is_table => {
+                    format!(
+                        "remove that code: a superuser applies all changes, because {} forces row security",
+                        forced.shown()
+                    )
+                }
+                None if is_table && is_old => format!("upgrade {} to PostgreSQL 16 or later", subscriber.label()),
+                Some(_) | None => "give it an owner who is no superuser".to_owned(),
             };
             LinkObstacle { text, next, relation: Some(relation), risk: Some(Risk::Code) }
         };
@@ -275,41 +295,16 @@ impl Link<'_> {
         Ok(self.on(side).texts(&query).await?.iter().map(obstacle).collect())
     }
 
-    /// The checks of the source that are `NOT VALID`, and would refuse the copy of an old row.
-    pub(super) async fn check_obstacles(&self, tables: &LinkTables) -> Result<Vec<LinkObstacle>, LinkError> {
-        let checks = "ARRAY(SELECT json_build_array(conrelid::int8, conname, pg_get_expr(conbin, conrelid)) \
-                      FROM pg_constraint WHERE contype = 'c' AND NOT convalidated AND conrelid <> 0)";
-        let (source, mut found) = (self.on(Source), Vec::new());
-        for (oid, name, check) in source.value::<Vec<(u32, String, String)>>(checks).await? {
-            let Some(table) = tables.values().find(|table| table.oid == oid) else { continue };
-            let query = format!("SELECT 'true'::text FROM ONLY {} WHERE NOT ({check}) LIMIT 1", table.sql());
-            // A missing right is an obstacle of its own.
-            if source.read::<bool>(table, &query).await.is_ok_and(|rows| !rows.is_empty()) {
-                let text = format!("{}: rows of table {} violate its check {name}", source.label(), table.shown());
-                found.push(LinkObstacle::new(text, "correct them").or("drop the check until they are copied"));
-            }
-        }
-        Ok(found)
-    }
-
     /// What a side has, and the other will not get.
     pub(super) async fn left_out(&self, side: LinkSide, tables: &LinkTables) -> Result<Vec<LeftOut>, LinkError> {
         self.on(side).rows(&filled(include_str!("left_out.sql"), &[&relations(), &oids(tables.values())])).await
     }
 
-    /// Before a cut-over, names the rows and roles that stay behind. Some may be newer than the link.
+    /// Before a cut-over, names the rows that stay behind. Some may be newer than the link.
     pub(super) async fn warn_of_leftovers(&self, writer: LinkSide) -> Result<(), LinkError> {
-        let left_out = self.left_out(writer, &self.tables(writer).await?).await?;
-        let mut found = Vec::from_iter(left_out.into_iter().filter(|it| it.loses_rows).map(|it| it.text));
-        let known = text_array(self.on(writer.other()).texts("SELECT rolname::text FROM pg_roles").await?);
-        // Only those of the source: the cluster also has roles for its other databases.
-        let roles = format!(
-            "SELECT format('role %I', rolname) FROM pg_roles WHERE rolcanlogin AND rolname !~ '^pgherd_' AND rolname <> ALL ({known})"
-        );
-        found.extend(self.on(Source).texts(&roles).await?);
-        found
-            .iter()
-            .try_for_each(|text| self.operator.warn(&format!("{} will lack {text}", self.label(writer.other()))))
+        let (left_out, label) = (self.left_out(writer, &self.tables(writer).await?).await?, self.label(writer.other()));
+        let mut rows = left_out.iter().filter(|it| it.loses_rows);
+        rows.try_for_each(|it| self.operator.warn(&format!("{label} will lack {}", it.text)))
     }
 
     /// Warns of the constraints that each side of a two-way link can only check for itself.

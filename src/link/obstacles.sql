@@ -18,7 +18,12 @@ keys AS (
     WHERE datname = current_database() AND (setrole = 0 OR rolname = ANY ($4))
 ), of_tables (relation, text, next) AS (
     SELECT oid, 'has no key, so publishing it would make its updates fail',
-           format('add a primary key that is not deferrable; or ALTER TABLE %s REPLICA IDENTITY FULL', oid::regclass)
+           format('add a primary key that is not deferrable; or ALTER TABLE %s REPLICA IDENTITY %s', oid::regclass, coalesce((
+               SELECT 'USING INDEX ' || quote_ident(i.relname) FROM pg_index JOIN pg_class i ON i.oid = indexrelid
+               WHERE indrelid = tables.oid AND indisunique AND indimmediate AND indisvalid AND indpred IS NULL AND indexprs IS NULL
+               AND NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = indrelid AND attnum = ANY ((indkey::int2[])[0:indnkeyatts - 1])
+                               AND (NOT attnotnull OR attgenerated <> ''))
+               ORDER BY indnkeyatts, i.relname LIMIT 1), 'FULL'))
         FROM tables WHERE relreplident <> 'f' AND oid NOT IN (SELECT oid FROM keys)
     UNION ALL SELECT relation, format('has no key, and values of the type %s in its column %I cannot be compared', type::regtype, attname),
            'add a primary key'
@@ -29,9 +34,9 @@ keys AS (
            'make a key of other columns its replica identity'
         FROM tables t JOIN pg_attribute ON attrelid = t.oid LEFT JOIN keys ON keys.oid = t.oid
         WHERE attgenerated <> '' AND NOT attisdropped AND (relreplident = 'f' OR attnum = ANY (key))
-    UNION ALL SELECT oid, 'forces row security on its owner, who could neither read nor write all rows while the link lasts',
-           format('ALTER TABLE %s NO FORCE ROW LEVEL SECURITY', oid::regclass)
-        FROM tables WHERE relrowsecurity AND relforcerowsecurity AND (row_security_active(oid) OR pg_get_userbyid(relowner) <> ALL ($4))
+    UNION ALL SELECT oid, format('forces row security, so role %I cannot read all rows', current_user),
+           'name a role in --from that has BYPASSRLS, and that no application uses'
+        FROM tables WHERE relforcerowsecurity AND row_security_active(oid)
     UNION ALL SELECT t.oid, format('belongs to the superuser %I, so %I cannot publish it', rolname, current_user),
            format('ALTER TABLE %s OWNER TO %I', t.oid::regclass, current_user)
         FROM tables t JOIN pg_roles r ON r.oid = relowner WHERE rolsuper AND NOT pg_has_role(relowner, 'USAGE')

@@ -1,10 +1,11 @@
 //! What the two databases store about their link, in the schema `pgherd_link`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use postgres_protocol::escape::escape_literal;
 use serde::{Deserialize, Serialize};
 
+use super::closed::{ClosedState, WriteLock};
 use super::database::{DatabaseAddress, LinkDatabase, filled, json_literal};
 use super::error::LinkError;
 use pgherd_cluster::link::{LinkSide, LinkTurn};
@@ -30,10 +31,12 @@ pub enum Risk {
     Sequences,
     /// The rows may differ
     Rows,
-    /// The schemas differ
+    /// The schemas or their permissions differ
     Schema,
-    /// Connected roles may be unable to log in on the other side
+    /// Roles may lack their passwords on the other side
     Logins,
+    /// Roles have other rights on the other side
+    Access,
     /// Superusers may go on writing on the closed side
     Superusers,
 }
@@ -43,7 +46,7 @@ impl Risk {
     pub(super) fn lasts(self) -> bool {
         match self {
             Self::LargeObjects | Self::Code | Self::Publications | Self::Triggers | Self::Sequences => true,
-            Self::Rows | Self::Schema | Self::Logins | Self::Superusers => false,
+            Self::Rows | Self::Schema | Self::Logins | Self::Access | Self::Superusers => false,
         }
     }
 }
@@ -76,6 +79,14 @@ pub(super) struct LinkSettings {
     pub(super) compared: Option<[String; 2]>,
     /// How the schemas differed right after the copy. Versions print some definitions differently.
     pub(super) known_differences: BTreeSet<String>,
+    /// The roles that are copies of each other, each with a mark of the last password that both sides had.
+    pub(super) copied_roles: BTreeMap<String, String>,
+    /// The closed side as the last cut-over or comparison has left it.
+    pub(super) closed: Option<ClosedState>,
+    /// [`Link::history`](super::Link::history) at the creation, or at the last comparison that held.
+    pub(super) history: Option<[String; 2]>,
+    /// A side may have gone back in time since. The agents read this.
+    pub(super) is_in_doubt: bool,
 }
 
 /// These are in a user mapping, because every role can read the link's tables.
@@ -161,9 +172,10 @@ pub(super) fn fence(id: &str, turn: u64) -> String {
 }
 
 pub(super) async fn set_open(database: &LinkDatabase, id: &str, is_open: bool, turn: u64) -> Result<(), LinkError> {
-    let limit = if is_open { "(SELECT open_limit FROM pgherd_link.side)" } else { "0" };
+    let (limit, lock) =
+        if is_open { ("(SELECT open_limit FROM pgherd_link.side)", WriteLock::Off) } else { ("0", WriteLock::On) };
     let alter = format!("format('ALTER DATABASE %I CONNECTION LIMIT %s', current_database(), {limit})");
-    database.run(&format!("{}; DO $$ BEGIN EXECUTE {alter}; END $$", fence(id, turn))).await
+    database.run(&format!("{}; DO $$ BEGIN EXECUTE {alter}; {} END $$", fence(id, turn), lock.statement())).await
 }
 
 /// The databases of one link.

@@ -1,10 +1,9 @@
 //! `link drop`: removes all objects of a link. Both databases keep their rows, and a closed one stays closed.
 
-use postgres_protocol::escape::escape_identifier;
-
-use super::Link;
 use super::error::LinkError;
 use super::record::{FORCED_TURN, LinkSideRow};
+use super::status::some_of;
+use super::{Link, compare, sequences};
 use pgherd_answers::exit::Exit;
 use pgherd_cluster::link::LinkSide::{self, Source, Target};
 use pgherd_cluster::link::{LinkPhase, LinkTurn};
@@ -27,8 +26,8 @@ impl Link<'_> {
         if !matches!(turn.phase, LinkPhase::Creating | LinkPhase::Copying) {
             self.unfinished(turn).map_or(Ok(()), Err)?;
         }
-        // An interrupted command may have removed the subscription and the source's part.
-        if has_source && self.subscription(Source).await?.is_none() {
+        // An interrupted command may have removed the source's part.
+        if has_source && self.source_record().await?.is_none() && self.subscription(Source).await?.is_none() {
             return Ok(());
         }
         self.check_source().await?;
@@ -36,8 +35,34 @@ impl Link<'_> {
         if !self.secrets.kept.is_empty() {
             return Err(LinkError::new("a repair still has to put rows back").next(self.repair_advice(&publishers)));
         }
-        // Changes on their way exist on one side only.
-        if publishers.len() > 1 { self.catch_up(&publishers).await } else { Ok(()) }
+        match publishers[..] {
+            [] => self.check_closed(turn).await,
+            // An interrupted command may have removed a subscription.
+            [from, ..] if self.subscription(from).await?.is_none() => Ok(()),
+            // Only a cut-over stores a position.
+            [_] if turn.position.is_some() => self.check_former_writer(turn).await,
+            [_] => Ok(()),
+            // Changes on their way exist on one side only.
+            _ => self.catch_up(&publishers).await,
+        }
+    }
+
+    /// Fails if the side that a cut-over has closed has other rows than the writer.
+    async fn check_former_writer(&self, turn: &LinkTurn) -> Result<(), LinkError> {
+        let closed = self.label(turn.writer.other());
+        let found = match Box::pin(compare::run(self)).await {
+            Ok((found, _)) => found,
+            Err(error) => {
+                self.check_closed(turn).await?;
+                return self.operator.warn(&format!("it is unknown whether {closed} has rows of its own: {error}"));
+            }
+        };
+        let tables = Vec::from_iter(found.differences.iter().filter(|it| it.different_rows > 0).map(|it| &it.table));
+        if tables.is_empty() {
+            return Ok(());
+        }
+        let error = LinkError::new(format!("{closed} is closed, but has other rows in {}", some_of(&tables)));
+        Err(error.next(format!("a superuser may have written there. See them with: {}", self.command("compare"))))
     }
 
     /// Drops the schema of a side. Returns how to open it, if it is closed.
@@ -51,8 +76,8 @@ impl Link<'_> {
         }
         let secrets = ["", "DROP FOREIGN DATA WRAPPER pgherd_link CASCADE;"][side];
         database.define(&format!("{secrets} DROP SCHEMA pgherd_link CASCADE")).await?;
-        let (label, dbname) = (database.label(), escape_identifier(&database.address.dbname));
-        let open = |limit| format!("ALTER DATABASE {dbname} CONNECTION LIMIT {limit}");
+        let (label, lock) = (database.label(), database.lock().await?);
+        let open = |limit| lock.opening(&database.address.dbname, limit);
         Ok(closed.map(|it| format!("{label} keeps the database, closed. To open it: {}", open(it.open_limit))))
     }
 }
@@ -86,6 +111,11 @@ pub async fn run(link: &Link<'_>, is_forced: bool) -> Result<Exit, LinkError> {
         link.unsubscribe(Source).await?;
         link.unpublish(Target).await?;
     }
+    // The copy may be all that is left of the database.
+    let is_orphan = !matches!(found, Ok(Some(_))) && turn.writer == Source && publishers.len() == 1 && !is_unused;
+    if is_orphan {
+        sequences::pass_columns(link.on(Target)).await?;
+    }
     match turn.phase == LinkPhase::Creating {
         true => link.drop_database().await?,
         false => notes.extend(link.remove_side(Target).await?),
@@ -93,7 +123,10 @@ pub async fn run(link: &Link<'_>, is_forced: bool) -> Result<Exit, LinkError> {
     if matches!(found, Ok(Some(_))) && notes.is_empty() {
         notes.push("Both sides are open, and exchange no changes.".to_owned());
     }
-    if turn.writer == Source && publishers.len() == 1 {
+    if is_orphan {
+        let (target, values) = (link.label(Target), "Sequences that a column uses continue after its highest value");
+        notes.push(format!("{target} may lack the last changes. {values}; set all others yourself."));
+    } else if turn.writer == Source && publishers.len() == 1 {
         let rows = if is_unused { "some rows, and " } else { "" };
         notes.push(format!("The copy on {} lacks {rows}the present values of the sequences.", link.label(Target)));
     }
@@ -109,7 +142,9 @@ pub async fn run(link: &Link<'_>, is_forced: bool) -> Result<Exit, LinkError> {
     });
     let place = match publishers.contains(&Source) {
         true => "there",
-        false => "open it from another database with ALTER DATABASE and CONNECTION LIMIT -1; then in it",
+        false => {
+            "open it from another database with ALTER DATABASE, CONNECTION LIMIT -1 and RESET default_transaction_read_only; then in it"
+        }
     };
     let left = LinkError::new(format!("{source} still has its part, which may keep WAL")).because(error);
     Err(left.with_exit(Exit::Partly).next(format!(

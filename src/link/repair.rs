@@ -184,7 +184,7 @@ impl Repairing<'_> {
 
     async fn overwrite(&mut self, record: &RunRecord) -> Result<(), LinkError> {
         let (link, other) = (self.link, self.keep.other());
-        let (basis, tables) = (link.basis().await?, link.both_tables().await?);
+        let (start, tables) = (link.starting_point().await?, link.both_tables().await?);
         let pairs = link.pairs(&tables, &self.publishers).await?;
         let (mut meter, mut done, total) = (WorkMeter::new(), 0, pairs.iter().map(|(_, bytes)| bytes).sum());
         (self.is_equal, self.undecided) = (true, 0);
@@ -213,7 +213,7 @@ impl Repairing<'_> {
                 }
             }
         }
-        link.record_comparison(self.is_equal.then_some(basis)).await
+        link.record_comparison(self.is_equal.then_some(start)).await
     }
 }
 

@@ -1,4 +1,4 @@
-//! Copies the source's roles and the properties of its database. No role gets special rights in the cluster by that.
+//! Copies the source's roles and the properties of its database. No role gets rights beyond that database.
 
 use postgres_protocol::escape::escape_literal;
 use serde::Deserialize;
@@ -15,6 +15,11 @@ const SPECIAL: &str = "SELECT rolname::text FROM pg_roles r WHERE EXISTS (SELECT
     WHERE (rolsuper OR rolreplication OR rolcreaterole OR rolname ~ '^pg_' \
       AND (rolname <> 'pg_database_owner' OR s.oid = r.oid)) AND pg_has_role(r.oid, s.oid, 'MEMBER'))";
 
+/// The roles that have no rights in other databases than `$1`, neither their own nor as members.
+const LOCAL: &str = "SELECT rolname::text FROM pg_roles r WHERE NOT EXISTS (SELECT FROM pg_shdepend \
+    JOIN pg_database d ON d.oid IN (dbid, CASE classid WHEN 'pg_database'::regclass THEN objid END) \
+    WHERE datname::text <> $1 AND refclassid = 'pg_authid'::regclass AND pg_has_role(r.oid, refobjid, 'MEMBER'))";
+
 #[derive(Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum RoleItem {
@@ -24,8 +29,8 @@ pub(super) enum RoleItem {
     Database,
     /// The description of something that is not copied.
     LeftOut,
-    /// The name of an ordinary owner that has special rights in the cluster.
-    Promoted,
+    /// The name of a new role.
+    Created,
     /// The statement that gives a superuser's views and `SECURITY DEFINER` functions their rights in the cluster.
     Demoted,
 }
@@ -40,18 +45,22 @@ struct RoleRow {
 pub(super) struct RolePlan(Vec<RoleRow>);
 
 impl RolePlan {
-    pub(super) async fn read(link: &Link<'_>) -> Result<Self, LinkError> {
+    /// `only`: the roles that a link needs later; `None`: a new link copies all.
+    pub(super) async fn read(link: &Link<'_>, only: Option<&[String]>) -> Result<Self, LinkError> {
         let (source, target) = (link.on(Source), &link.target.server);
         let of_target = async |query: &str| target.texts(query).await.map(text_array);
-        let has_verifiers = source.value("has_table_privilege('pg_authid', 'SELECT')").await?;
-        let values: [&str; 7] = [
+        let mut local = target.texts(&filled(LOCAL, &[&escape_literal(&link.dbname)])).await?;
+        local.retain(|name| link.settings.borrow().copied_roles.contains_key(name));
+        let values: [&str; 9] = [
             &of_target("SELECT rolname::text FROM pg_roles").await?,
             &of_target(SPECIAL).await?,
             &escape_literal(&link.dbname),
             &of_target("SELECT lower(name) FROM pg_settings WHERE context = 'user'").await?,
             &of_target("SELECT lower(name) FROM pg_settings WHERE context <> 'user'").await?,
-            if has_verifiers { "pg_authid" } else { "pg_roles" },
+            source.role_table().await?,
             &of_target(SUPERUSERS).await?,
+            &only.map_or_else(|| "NULL::text[]".to_owned(), text_array),
+            &text_array(local),
         ];
         source.rows(&filled(include_str!("roles.sql"), &values)).await.map(Self)
     }
@@ -61,16 +70,23 @@ impl RolePlan {
     }
 
     pub(super) fn obstacles(&self, link: &Link<'_>) -> Vec<LinkObstacle> {
-        let obstacle = |name: &String| {
-            let text = format!("role {name} has special rights in {}, which its code would get", link.label(Target));
-            LinkObstacle::new(text, "rename the role on the source").unless_accepted(Risk::Code)
-        };
         let text = format!(
             "{}: the views or SECURITY DEFINER functions of a superuser would lose its rights",
             link.label(Target)
         );
         let demoted = self.texts(RoleItem::Demoted).into_iter();
-        let demoted = demoted.map(|next| LinkObstacle::new(text.clone(), next).unless_accepted(Risk::Schema));
-        self.texts(RoleItem::Promoted).iter().map(obstacle).chain(demoted).collect()
+        demoted.map(|next| LinkObstacle::new(text.clone(), next).unless_accepted(Risk::Schema)).collect()
+    }
+}
+
+impl Link<'_> {
+    /// Creates the missing roles in the cluster. See [`RolePlan::read`].
+    pub(super) async fn copy_roles(&self, only: Option<&[String]>) -> Result<RolePlan, LinkError> {
+        // Two links may need the same roles.
+        let lock = self.target.server.second();
+        lock.run("SELECT FROM pg_advisory_lock(hashtextextended('pgherd roles', 0))").await?;
+        let roles = RolePlan::read(self, only).await?;
+        self.on(Target).define_quietly(&(roles.texts(RoleItem::Role).join("; ") + ";")).await?;
+        self.remember_roles(&roles.texts(RoleItem::Created)).await.map(|()| roles)
     }
 }

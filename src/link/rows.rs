@@ -7,7 +7,8 @@ use serde::de::DeserializeOwned;
 use super::database::{LinkDatabase, json_literal, listed, text_array};
 use super::error::LinkError;
 use super::tables::{LinkColumn, LinkTable};
-use pgherd_cluster::link::object_name;
+use pgherd_cluster::link::{PREFIX, object_name};
+use pgherd_io::random;
 
 /// The values of a row as text, in the order of [`LinkTable::columns`].
 pub(super) type RowValues = Vec<Option<String>>;
@@ -84,12 +85,30 @@ impl LinkTable {
     }
 }
 
+/// A role with the rights of a table's owner that passes row security. It must not outlast its transaction, so no
+/// other session ever sees it.
+struct StandIn {
+    name: String,
+    creation: String,
+}
+
+impl StandIn {
+    /// `None`: the owner needs none.
+    fn of(table: &LinkTable) -> Option<Self> {
+        let name = table.limits_owner.then(|| format!("{PREFIX}stand_in_{}", random::short_id()))?;
+        Some(Self {
+            creation: format!("CREATE ROLE {name} BYPASSRLS IN ROLE {};", escape_identifier(&table.owner)),
+            name,
+        })
+    }
+}
+
 impl LinkDatabase {
-    /// Makes a query for one column of text run as the table's owner. The result must be used in a read-only
-    /// transaction that is rolled back, so that the owner's code leaves nothing behind in this session.
-    async fn as_owner(&self, table: &LinkTable, query: &str) -> Result<String, LinkError> {
+    /// Makes a query for one column of text run as the table's owner. Returns the statements that begin its read-only
+    /// transaction, and the query. The transaction must be rolled back, so that the owner's code leaves nothing behind.
+    async fn as_owner(&self, table: &LinkTable, query: &str) -> Result<(String, String), LinkError> {
         if !self.facts().await?.is_superuser {
-            return Ok(query.to_owned());
+            return Ok(("BEGIN READ ONLY".to_owned(), query.to_owned()));
         }
         let function = format!("pg_temp.{}", object_name(&table.owner));
         if self.value(&format!("to_regproc('{function}') IS NULL")).await? {
@@ -101,19 +120,22 @@ impl LinkDatabase {
             );
             self.run(&create).await?;
         }
-        Ok(format!("SELECT * FROM {function}({})", escape_literal(query)))
+        let stand_in =
+            StandIn::of(table).map(|it| format!("{} ALTER FUNCTION {function} OWNER TO {};", it.creation, it.name));
+        let begin = format!("BEGIN; {} SET TRANSACTION READ ONLY", stand_in.unwrap_or_default());
+        Ok((begin, format!("SELECT * FROM {function}({})", escape_literal(query))))
     }
 
     /// The rows of a query on a table, each of which is a text with JSON.
     pub(super) async fn read<T: DeserializeOwned>(&self, table: &LinkTable, query: &str) -> Result<Vec<T>, LinkError> {
-        let query = self.as_owner(table, query).await?;
-        self.parsed(&self.slowly(&format!("BEGIN READ ONLY; {query}; ROLLBACK")).await?)
+        let (begin, query) = self.as_owner(table, query).await?;
+        self.parsed(&self.slowly(&format!("{begin}; {query}; ROLLBACK")).await?)
     }
 
     /// Begins a transaction with the cursor `found` for such a query.
     pub(super) async fn declare(&self, table: &LinkTable, query: &str) -> Result<(), LinkError> {
-        let query = self.as_owner(table, query).await?;
-        self.run(&format!("BEGIN READ ONLY; DECLARE found NO SCROLL CURSOR FOR {query}")).await
+        let (begin, query) = self.as_owner(table, query).await?;
+        self.run(&format!("{begin}; DECLARE found NO SCROLL CURSOR FOR {query}")).await
     }
 
     pub(super) async fn has_rows(&self, table: &LinkTable) -> Result<bool, LinkError> {
@@ -133,13 +155,16 @@ impl LinkDatabase {
     /// name the view, because it may not use the schema.
     async fn write(&self, table: &LinkTable, statement: &str) -> Result<Vec<String>, LinkError> {
         let view = "MATERIALIZED VIEW pgherd_link_repair.written";
+        let (creation, owner, removal) = match StandIn::of(table) {
+            Some(StandIn { name, creation }) => (creation, name.clone(), format!("DROP ROLE {name}")),
+            None => (String::new(), escape_identifier(&table.owner), String::new()),
+        };
         let statements = format!(
-            "SELECT FROM set_config('pgherd.statement', {}, true); CREATE SCHEMA pgherd_link_repair; \
+            "{creation} SELECT FROM set_config('pgherd.statement', {}, true); CREATE SCHEMA pgherd_link_repair; \
              CREATE {view} AS SELECT pgherd_link.run(current_setting('pgherd.statement')) WITH NO DATA; \
-             ALTER {view} OWNER TO {}; REFRESH {view}; TABLE pgherd_link_repair.written; \
-             DROP SCHEMA pgherd_link_repair CASCADE",
-            escape_literal(statement),
-            escape_identifier(&table.owner)
+             ALTER {view} OWNER TO {owner}; REFRESH {view}; TABLE pgherd_link_repair.written; \
+             DROP SCHEMA pgherd_link_repair CASCADE; {removal}",
+            escape_literal(statement)
         );
         self.slowly(&statements).await
     }

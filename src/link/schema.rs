@@ -13,8 +13,9 @@ use super::database::{LinkDatabase, OPTIONS, filled, text_array};
 use super::error::LinkError;
 use super::obstacles::LinkObstacle;
 use super::record::{LIMIT, Risk, side_objects};
-use super::roles::{RoleItem, RolePlan};
+use super::roles::RoleItem;
 use super::tables::relations;
+use pgherd_answers::exit::Exit;
 use pgherd_cluster::link::LinkSide::{self, Source, Target};
 use pgherd_cluster::link::{LinkPhase, LinkTurn};
 use pgherd_operations::link::turns::TurnStore as _;
@@ -34,8 +35,24 @@ const WITH_CODE: &str = "DROP EVENT TRIGGER pgherd_link; ALTER TABLE pgherd_link
 /// From this version on, `pg_proc` may have a function's body as a tree.
 const HAS_SQL_BODIES: u32 = 140_000;
 
-/// By object: a hash of its definition.
-type Definitions = BTreeMap<String, i64>;
+/// A row of `definitions.sql`.
+#[derive(Deserialize)]
+struct Definition {
+    object: String,
+    hash: i64,
+    shape: i64,
+}
+
+/// By object.
+type Definitions = BTreeMap<String, Definition>;
+
+/// What becomes of the refreshed rows of materialized views.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ViewRows {
+    Kept,
+    /// The refresh is a trial.
+    Discarded,
+}
 
 /// The objects that differ: for each a text that changes with either definition, and a sentence.
 fn differences(definitions: &[Definitions; 2], labels: [&str; 2]) -> BTreeMap<String, String> {
@@ -43,10 +60,11 @@ fn differences(definitions: &[Definitions; 2], labels: [&str; 2]) -> BTreeMap<St
         let hashes = definitions.each_ref().map(|side| side.get(object));
         let sentence = match LinkSide::BOTH.into_iter().find(|side| hashes[*side].is_none()) {
             Some(side) => format!("{} lacks {object}", labels[side]),
-            None => format!("{object} has different definitions, owners or permissions"),
+            None => format!("{object} has different definitions or owners"),
         };
-        let [source, target] = hashes.map(|hash| hash.map(i64::to_string).unwrap_or_default());
-        (source != target).then(|| (format!("{object} {source} {target}"), sentence))
+        let [source, target] = hashes.map(|it| it.map(|it| it.hash.to_string()).unwrap_or_default());
+        let [one, other] = hashes.map(|it| it.map(|it| it.shape));
+        (one != other).then(|| (format!("{object} {source} {target}"), sentence))
     };
     definitions.iter().flat_map(BTreeMap::keys).filter_map(difference).collect()
 }
@@ -104,13 +122,8 @@ impl Link<'_> {
     }
 
     async fn definitions(&self, side: LinkSide) -> Result<Definitions, LinkError> {
-        #[derive(Deserialize)]
-        struct Defined {
-            object: String,
-            hash: i64,
-        }
         let query = filled(include_str!("definitions.sql"), &[&relations(), &escape_literal(&self.object)]);
-        Ok(self.on(side).rows(&query).await?.into_iter().map(|Defined { object, hash }| (object, hash)).collect())
+        Ok(self.on(side).rows::<Definition>(&query).await?.into_iter().map(|it| (it.object.clone(), it)).collect())
     }
 
     /// How the schemas have come to differ since the copy, one sentence each.
@@ -148,12 +161,7 @@ impl Link<'_> {
         let open_limit = source.value(&format!("coalesce(nullif({LIMIT}, 0), -1)")).await?;
         let own = side_objects(&self.pair.id, self.label(Target), open_limit, Some(&self.settings()));
         target.define_quietly(&format!("{own}; {}", self.secrets.statement())).await?;
-        // Two new links may need the same roles.
-        let lock = self.target.server.second();
-        lock.run("SELECT FROM pg_advisory_lock(hashtextextended('pgherd roles', 0))").await?;
-        let roles = RolePlan::read(self).await?;
-        target.define_quietly(&(roles.texts(RoleItem::Role).join("; ") + ";")).await?;
-        drop(lock);
+        let roles = self.copy_roles(None).await?;
         // The template has only the locales that were installed before the cluster was created.
         target.run("SELECT FROM pg_import_system_collations('pg_catalog')").await?;
         // Read before the dump, so that a later change counts as a difference.
@@ -173,7 +181,8 @@ impl Link<'_> {
         self.refuse("there is no link", missing.iter().map(obstacle).collect())?;
         missing.iter().try_for_each(|text| self.operator.warn(text))?;
         let known = BTreeSet::from_iter(differences(&[original, copy], [""; 2]).into_keys());
-        self.save(|settings| settings.known_differences = known).await
+        let history = Some(self.history().await?);
+        self.save(|settings| (settings.known_differences, settings.history) = (known, history)).await
     }
 
     /// Returns the statements that have failed.
@@ -205,7 +214,7 @@ impl Link<'_> {
     }
 
     /// Refreshes the materialized views of a side that have rows on the other one, each after those that it reads.
-    pub(super) async fn refresh_views(&self, side: LinkSide) -> Result<(), LinkError> {
+    pub(super) async fn refresh_views(&self, side: LinkSide, rows: ViewRows) -> Result<(), LinkError> {
         let views = format!("({}) r WHERE relkind = 'm'", relations());
         let populated = format!("SELECT (nspname, relname)::text FROM {views} AND relispopulated");
         let names = text_array(self.on(side.other()).texts(&populated).await?);
@@ -216,10 +225,18 @@ impl Link<'_> {
                JOIN pg_depend ON (classid, objid, refclassid) = (w.tableoid, w.oid, 'pg_class'::regclass)) \
              SELECT root::regclass::text FROM reads GROUP BY root ORDER BY count(*), 1"
         );
+        // A trial ends with its connection, and so is rolled back.
+        let (database, is_accepted) = (self.on(side).second(), self.settings().accepted.contains(&Risk::Schema));
+        let begin = if rows == ViewRows::Discarded { "BEGIN; " } else { "" };
         for name in self.on(side).texts(&query).await? {
-            let next = format!("correct materialized view {name} on both sides, and repeat the command");
-            let refresh = format!("SET LOCAL row_security = on; REFRESH MATERIALIZED VIEW {name}");
-            self.on(side).slowly(&refresh).await.map_err(|error| error.next(next))?;
+            let refresh = format!("{begin}SET LOCAL row_security = on; REFRESH MATERIALIZED VIEW {name}");
+            let Err(error) = database.slowly(&refresh).await else { continue };
+            let text = format!("{}: materialized view {name} cannot be refreshed", self.label(side));
+            let failed = LinkError::new(text).because(error.causes.join(": ")).with_exit(error.exit);
+            if !is_accepted || error.exit != Exit::Failed {
+                return Err(failed.next("correct it on both sides, and repeat the command; or --accept schema"));
+            }
+            self.operator.warn(&failed.to_string())?;
         }
         Ok(())
     }

@@ -6,6 +6,7 @@ use postgres_protocol::escape::{escape_identifier, escape_literal};
 use serde::Deserialize;
 
 use super::Link;
+use super::closed::ClosedState;
 use super::database::{LinkDatabase, filled, json_literal};
 use super::error::LinkError;
 use super::obstacles::LinkObstacle;
@@ -30,6 +31,10 @@ struct SequenceValue {
     is_called: bool,
     is_simple: bool,
     value: i64,
+}
+
+fn used(sequences: &BTreeMap<String, SequenceValue>) -> BTreeMap<String, i64> {
+    sequences.iter().filter(|(_, it)| it.is_called).map(|(name, it)| (name.clone(), it.value)).collect()
 }
 
 /// Each ascending sequence with the integer columns that take their values from it: OID of the table, column, sequence.
@@ -66,16 +71,24 @@ impl Link<'_> {
         Ok(found.into_iter().map(|it| (name(&it), it)).collect())
     }
 
+    /// The last values of the sequences that were used.
+    pub(super) async fn used_sequences(&self, side: LinkSide) -> Result<BTreeMap<String, i64>, LinkError> {
+        self.sequences(side).await.map(|found| used(&found))
+    }
+
     /// Gives the sequences of the closed side `to` the values of the other one, as an order of this turn. Returns their
     /// number.
     pub(super) async fn copy_sequences(&self, to: LinkSide, turn: u64) -> Result<usize, LinkError> {
-        let values = self.sequences(to.other()).await?;
-        let values = json_literal(&Vec::from_iter(values.iter().map(|(name, it)| (name, it.value, it.is_called))));
+        let found = self.sequences(to.other()).await?;
+        let values = json_literal(&Vec::from_iter(found.iter().map(|(name, it)| (name, it.value, it.is_called))));
         let set = format!(
             "SELECT setval(name, (it->>1)::int8, (it->>2)::bool)::text FROM jsonb_array_elements({values}) it, \
              to_regclass(it->>0) name WHERE name IS NOT NULL"
         );
-        Ok(self.on(to).texts(&format!("{}; {set}", fence(&self.pair.id, turn))).await?.len())
+        let count = self.on(to).texts(&format!("{}; {set}", fence(&self.pair.id, turn))).await?.len();
+        // Both sides have these values now, so they fit the side that stays closed, whichever that is.
+        let closed = ClosedState { sequences: used(&found), changes: None };
+        self.save(|settings| settings.closed = Some(closed)).await.map(|()| count)
     }
 
     /// The source's sequences that cannot be divided.

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use super::Link;
-use super::database::text_array;
 use super::error::{LinkError, Look};
 use super::obstacles::LinkObstacle;
 use super::record::Risk;
@@ -30,7 +29,7 @@ const END_INTERVAL: Duration = Duration::from_millis(5);
 impl Link<'_> {
     /// Those of the sessions and transactions of the writer.
     pub(super) async fn session_obstacles(&self, writer: LinkSide) -> Result<Vec<LinkObstacle>, LinkError> {
-        let (old, new) = (self.on(writer), self.on(writer.other()));
+        let old = self.on(writer);
         let others = format!("{SESSIONS} AND application_name <> '{APPLICATION}'");
         let mut found = self.subscription_obstacles(writer, "would go on writing to the closed database").await?;
         for name in old.texts(PREPARED).await? {
@@ -41,19 +40,6 @@ impl Link<'_> {
         for name in old.texts(&superusers).await? {
             let text = format!("{}: the superuser {name} is connected, and cannot be locked out", old.label());
             found.push(LinkObstacle::new(text, "stop its program").unless_accepted(Risk::Superusers));
-        }
-        let connected = text_array(old.texts(&format!("SELECT DISTINCT rolname::text {others}")).await?);
-        let able = match new.facts().await?.is_superuser && writer == LinkSide::Source {
-            true => "pg_authid WHERE rolcanlogin AND rolpassword ~ '^SCRAM'",
-            false => "pg_roles WHERE rolcanlogin",
-        };
-        let unable =
-            format!("SELECT quote_ident(it) FROM unnest({connected}) it WHERE it NOT IN (SELECT rolname FROM {able})");
-        for name in new.texts(&unable).await? {
-            let text = format!("{}: role {name} is in use, and is missing or has no password for SCRAM", new.label());
-            found.push(
-                LinkObstacle::new(text, format!("in psql there: \\password {name}")).unless_accepted(Risk::Logins),
-            );
         }
         Ok(found)
     }

@@ -6,17 +6,21 @@ use std::time::Duration;
 use postgres_protocol::escape::escape_identifier;
 use tokio::time::Instant;
 
-use super::error::LinkError;
+use super::closed::WriteLock;
+use super::error::{LinkError, Look};
 use super::record::LinkSideRow;
 use super::tables::{LinkTables, relations, shown_name, uncarried};
 use super::{Link, TargetCluster};
 use pgherd_answers::documents::{LinkEntry, LinkList, LinkRemark, LinkSideEntry, LinkStateWord};
 use pgherd_answers::exit::Exit;
 use pgherd_answers::view::bytes;
+use pgherd_cluster::MemberReport;
 use pgherd_cluster::link::LinkSide::{self, Source, Target};
 use pgherd_cluster::link::{LinkPhase, LinkTurn};
+use pgherd_cluster::symptoms::{FailingStep, StepError};
 use pgherd_config::backup::shell_quote;
 use pgherd_operations::link::turns::TurnStore as _;
+use pgherd_operations::waiter::Waiter;
 
 /// How long a mark may take before the cause is looked for.
 const MARK_LIMIT: Duration = Duration::from_secs(2);
@@ -26,6 +30,10 @@ const START_LIMIT: Duration = Duration::from_secs(20);
 
 /// How long a subscription with a process may confirm nothing, as it does during a large transaction.
 const APPLY_LIMIT: Duration = Duration::from_secs(300);
+
+/// How long an agent may take to report a subscription that fails, and the time between two looks for that.
+pub(super) const REPORT_LIMIT: Duration = Duration::from_secs(50);
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The first names of a list.
 pub(super) fn some_of(names: &[impl AsRef<str>]) -> String {
@@ -77,7 +85,7 @@ impl Link<'_> {
             (_, Some(slot)) if slot.is_lost => format!("{publisher} has removed WAL that the link needs"),
             _ if !self.has_publication(from).await? => format!("{publisher} has lost the publication"),
             (Some(found), _) if !found.is_enabled => {
-                self.record_comparison(None).await?;
+                self.doubt().await?;
                 let error = LinkError::new(format!("the subscription on {subscriber} is disabled"));
                 return Err(error.next(format!("{} && {}", self.command("refresh"), self.command("compare"))));
             }
@@ -92,6 +100,11 @@ impl Link<'_> {
     async fn check_causes(&self, from: LinkSide, publishers: &[LinkSide]) -> Result<(), LinkError> {
         self.check_stream(from).await?;
         let (tables, subscriber) = (self.both_tables().await?, self.label(from.other()));
+        if self.on(from.other()).value("current_setting('max_logical_replication_workers') = '0'").await? {
+            let error =
+                LinkError::new(format!("{subscriber} runs no subscription: max_logical_replication_workers is 0"));
+            return Err(error.next(self.setting_advice(from.other(), "max_logical_replication_workers", "4")));
+        }
         for (name, table) in tables[from].iter().filter(|(_, table)| table.is_published) {
             let Some(other) = tables[from.other()].get(name) else {
                 return Err(
@@ -100,6 +113,7 @@ impl Link<'_> {
             };
             if let Some(new) = table.columns.iter().find(|it| other.columns.iter().all(|own| own.name != it.name)) {
                 let add = format!("ALTER TABLE {} ADD {} {}", table.sql(), escape_identifier(&new.name), new.type_name);
+                let add = self.on(from.other()).lock().await?.passed_by(&add);
                 let error = LinkError::new(format!("{subscriber} lacks column {} of table {name}", new.name));
                 return Err(error.next(format!("change the table there in the same way, such as: {add}")));
             }
@@ -113,10 +127,33 @@ impl Link<'_> {
         Err(LinkError::new(text).next(self.repair_advice(publishers)))
     }
 
-    fn unexplained(&self, from: LinkSide) -> LinkError {
+    /// PostgreSQL's last error of the subscription to this side, which the agent of a cluster finds in the log. Waits
+    /// for it within the limit.
+    pub(super) async fn last_error(&self, from: LinkSide, limit: Duration) -> Option<String> {
+        let cluster = self.cluster(from.other())?;
+        let is_own = |it: &StepError| it.step == FailingStep::Subscription && it.object.as_ref() == Some(&self.object);
+        let look = async || {
+            let view = cluster.access.view().await?;
+            let Some(leader) = view.leader_member().filter(|it| it.runs_pgherd()) else { return Ok(Look::Done(None)) };
+            let found = MemberReport::of(&leader.data).last_errors.into_iter().find(is_own);
+            Ok(found.map_or(Look::NotYet(Ok(None)), |it| Look::Done(Some(it.message))))
+        };
+        Waiter::every(REPORT_INTERVAL).until(limit, look).await.ok()?
+    }
+
+    /// The error for changes that do not arrive for another cause than those that a link knows.
+    async fn unexplained(&self, from: LinkSide, limit: Duration) -> LinkError {
         let (publisher, subscriber) = (self.label(from), self.label(from.other()));
         let error = LinkError::new(format!("the changes of {publisher} do not arrive on {subscriber}"));
-        error.next(format!("see the log of PostgreSQL on the primary of {subscriber}, at subscription {}", self.object))
+        match self.last_error(from, limit).await {
+            Some(message) => {
+                error.because(message).next(format!("correct that on {subscriber}; the link then goes on"))
+            }
+            None => error.next(format!(
+                "see the log of PostgreSQL on the primary of {subscriber}, at subscription {}",
+                self.object
+            )),
+        }
     }
 
     /// Waits for a mark for a short time. `None`: it has arrived; otherwise, whether one process worked all that time.
@@ -144,7 +181,7 @@ impl Link<'_> {
                 if std::mem::replace(&mut confirmed, self.on(from).value(&position).await?) != confirmed {
                     since = Instant::now();
                 } else if since.elapsed() > if is_working { APPLY_LIMIT } else { START_LIMIT } {
-                    return Err(self.unexplained(from));
+                    return Err(self.unexplained(from, REPORT_LIMIT).await);
                 }
             }
         }
@@ -155,16 +192,23 @@ impl Link<'_> {
     pub(super) async fn check_limits(&self, turn: &LinkTurn) -> Result<(), LinkError> {
         for side in LinkSide::BOTH {
             let writes = side == turn.writer || self.settings().is_both_ways;
-            if let Some(found) = LinkSideRow::read(self.on(side)).await?.filter(|it| it.is_open != writes) {
-                let (why, limit) = match writes {
-                    true => ("is closed, although it is to accept writes", found.open_limit),
-                    false => ("is open, although the link does not carry its writes", 0),
-                };
-                self.record_comparison(None).await?;
-                let name = escape_identifier(&self.on(side).address.dbname);
-                let error = LinkError::new(format!("{} {why}", self.label(side)));
-                return Err(error.next(format!("ALTER DATABASE {name} CONNECTION LIMIT {limit}")));
-            }
+            let (database, lock) = (self.on(side), self.on(side).lock().await?);
+            let Some(found) = LinkSideRow::read(database).await? else { continue };
+            let (why, next) = match (writes, found.is_open) {
+                (true, true) if lock == WriteLock::Off => continue,
+                (false, false) => continue,
+                (true, _) => (
+                    "is closed, although it is to accept writes",
+                    lock.opening(&database.address.dbname, found.open_limit),
+                ),
+                (false, true) => {
+                    let close =
+                        format!("ALTER DATABASE {} CONNECTION LIMIT 0", escape_identifier(&database.address.dbname));
+                    ("is open, although the link does not carry its writes", lock.passed_by(&close))
+                }
+            };
+            self.record_comparison(None).await?;
+            return Err(LinkError::new(format!("{} {why}", self.label(side))).next(next));
         }
         Ok(())
     }
@@ -190,7 +234,10 @@ impl Link<'_> {
                 }
                 Some(false) => {
                     state = LinkStateWord::Stopped;
-                    Some(self.check_causes(from, publishers).await.err().unwrap_or_else(|| self.unexplained(from)))
+                    Some(match self.check_causes(from, publishers).await {
+                        Err(error) => error,
+                        Ok(()) => self.unexplained(from, Duration::ZERO).await,
+                    })
                 }
             };
             entry.problems.extend(problem.iter().map(remark));
@@ -203,6 +250,7 @@ impl Link<'_> {
         self.unfinished(turn).map_or(Ok(()), Err)?;
         self.check_source().await?;
         entry.problems.extend(self.check_limits(turn).await.err().iter().map(remark));
+        entry.problems.extend(self.check_closed(turn).await.err().iter().map(remark));
         let (publishers, settings) = (self.publishers(turn), self.settings());
         let to_do = |text: String, next: String| LinkRemark { text, next: Some(next) };
         if publishers.is_empty() {
@@ -287,7 +335,14 @@ pub async fn list<'a>(target: &'a TargetCluster<'a>) -> Result<(LinkList, Exit),
         let found = LinkSideRow::read(&target.server.beside(&name)).await;
         unread.extend(found.as_ref().err().map(|error| format!("A link may be missing here: {error}")));
         match found.unwrap_or_default() {
-            Some(side) if side.is_target => list.links.push(target.link(&name).await?.entry().await?),
+            Some(side) if side.is_target => {
+                let link = target.link(&name).await?;
+                let mut entry = link.entry().await?;
+                if [LinkStateWord::Streaming, LinkStateWord::Behind, LinkStateWord::Stopped].contains(&entry.state) {
+                    entry.problems.extend(link.check_history().await.err().iter().map(remark));
+                }
+                list.links.push(entry);
+            }
             Some(side) => {
                 list.remarks.push(format!("Database {name} is the source of a link of cluster {}.", side.cluster))
             }

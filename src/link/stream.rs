@@ -11,6 +11,7 @@ use tokio::time::{Instant, timeout};
 use super::Link;
 use super::database::listed;
 use super::error::{LinkError, Look};
+use super::obstacles::APPLIES_AS_OWNER;
 use super::tables::{LinkTable, oids, shown_name};
 use pgherd_cluster::link::LinkSide;
 use pgherd_config::Keepalive;
@@ -30,7 +31,8 @@ const TTL: [Duration; 2] = [Duration::from_secs(8), Duration::from_secs(90)];
 
 /// Settings of the sender. With row security, it would silently copy only some rows.
 const SENDER: &str = "-c row_security=off -c statement_timeout=0 -c idle_in_transaction_session_timeout=0 \
-                      -c datestyle=ISO -c intervalstyle=postgres -c extra_float_digits=3 -c role=none";
+                      -c datestyle=ISO -c intervalstyle=postgres -c extra_float_digits=3 -c role=none \
+                      -c default_transaction_read_only=off";
 
 /// How long the processes of a disabled subscription may take to end.
 const STOP_LIMIT: Duration = Duration::from_secs(20);
@@ -61,6 +63,14 @@ pub(super) struct LinkSlot {
     pub(super) is_lost: bool,
     /// The WAL that the subscriber has not confirmed.
     pub(super) behind_bytes: u64,
+}
+
+fn keepalive(is_copying: bool) -> Keepalive {
+    Keepalive::for_ttl(TTL[usize::from(is_copying)])
+}
+
+fn sender_options(is_copying: bool) -> String {
+    format!("{} {SENDER}", keepalive(is_copying).server_options())
 }
 
 impl Link<'_> {
@@ -130,22 +140,16 @@ impl Link<'_> {
     }
 
     /// The connection string of the subscription, as a constant.
-    async fn connection(&self, from: LinkSide, is_copying: bool) -> Result<String, LinkError> {
-        let (publisher, limits) = (self.on(from), Keepalive::for_ttl(TTL[usize::from(is_copying)]));
-        let (address, options) = (&publisher.address, format!("{} {SENDER}", limits.server_options()));
-        let mut keywords = Keywords::new();
-        let mut own = limits.keywords(&keywords);
+    pub(super) async fn connection(&self, from: LinkSide, is_copying: bool) -> Result<String, LinkError> {
+        let (publisher, options) = (self.on(from), sender_options(is_copying));
+        let (address, mut keywords) = (&publisher.address, Keywords::new());
+        let mut own = keepalive(is_copying).keywords(&keywords);
         if self.cluster(from).is_some() {
             own.extend([("user", self.object.clone()), ("password", self.secrets.password.clone())]);
             // The other side lacks the cluster's certificate authority. The password proves the server instead.
             if publisher.value("current_setting('ssl')::bool").await? {
                 own.extend(["sslmode", "channel_binding"].map(|name| (name, "require".to_owned())));
             }
-            // Some minor versions of the subscriber replace `options`.
-            let settings = options.split_whitespace().filter(|word| *word != "-c");
-            publisher
-                .run(&String::from_iter(settings.map(|it| format!("ALTER ROLE {} SET {it};", self.object))))
-                .await?;
         } else {
             keywords.clone_from(&self.secrets.source);
         }
@@ -163,7 +167,17 @@ impl Link<'_> {
     pub(super) async fn subscribe(&self, from: LinkSide, is_copying: bool) -> Result<(), LinkError> {
         let (subscriber, name, settings) = (self.on(from.other()), &self.object, self.settings());
         let connection = self.connection(from, is_copying).await?;
+        if self.cluster(from).is_some() {
+            // Some minor versions of the subscriber replace `options`.
+            let options = sender_options(is_copying);
+            let each = options.split_whitespace().filter(|word| *word != "-c");
+            self.on(from).run(&String::from_iter(each.map(|it| format!("ALTER ROLE {name} SET {it};")))).await?;
+        }
         let mut options = format!("synchronous_commit = {}", if settings.is_fast { "off" } else { "on" });
+        if subscriber.facts().await?.version >= APPLIES_AS_OWNER {
+            // PostgreSQL applies no change as a role that is subject to row security. `code_obstacles` guards this.
+            options += &format!(", run_as_owner = {}", self.tables(from).await?.values().any(|it| it.limits_owner));
+        }
         let statement = if self.subscription(from).await?.is_some() {
             format!("ALTER SUBSCRIPTION {name} CONNECTION {connection}; ALTER SUBSCRIPTION {name} SET ({options})")
         } else {

@@ -31,6 +31,8 @@ pub(super) struct LinkTable {
     schema: String,
     name: String,
     pub(super) owner: String,
+    /// With `FORCE ROW LEVEL SECURITY`, its owner cannot read or write all rows.
+    pub(super) limits_owner: bool,
     /// Schema and name of the partitioned tables above it.
     ancestors: Vec<(String, String)>,
     /// In the order of their names, without generated ones.
@@ -88,11 +90,10 @@ pub(super) async fn all(database: &LinkDatabase, object: &str) -> Result<Vec<Lin
 }
 
 impl Link<'_> {
-    /// A text that changes with a new table, column or sequence, and with the first large object. It is quickly read.
+    /// A text that changes with a new table, column or sequence, with the first large object, and with the rights of
+    /// roles. It is quickly read.
     pub(super) async fn catalog_version(&self, side: LinkSide) -> Result<String, LinkError> {
-        let query = "SELECT (sum(oid::int8), sum(relnatts), EXISTS (SELECT FROM pg_largeobject_metadata))::text \
-                     FROM pg_class WHERE relkind IN ('r', 'S') AND relpersistence = 'p'";
-        self.on(side).value(query).await
+        self.on(side).value(&filled(include_str!("catalog_version.sql"), &[self.on(side).role_table().await?])).await
     }
 
     /// The tables of a side that are not excluded.

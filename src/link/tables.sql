@@ -1,5 +1,6 @@
 -- The tables that can be published. $1: relations.sql. $2: the name of the publication and of the subscription.
 SELECT c.oid::int8, nspname AS schema, relname AS name, pg_get_userbyid(relowner) AS owner,
+    relrowsecurity AND relforcerowsecurity AND relowner NOT IN (SELECT oid FROM pg_roles WHERE rolsuper OR rolbypassrls) AS limits_owner,
     ARRAY(SELECT json_build_array(n.nspname, p.relname) FROM pg_partition_ancestors(c.oid)
           JOIN pg_class p ON p.oid = relid JOIN pg_namespace n ON n.oid = p.relnamespace) AS ancestors,
     ARRAY(SELECT json_build_object('name', attname, 'type_name', format_type(atttypid, atttypmod),

@@ -1,4 +1,4 @@
-//! Queries on the catalogue that `recover` and `link` share.
+//! Queries on the catalogue that `link` shares with `recover` or with the agent.
 
 /// The beginning of a query about the objects that may run the code of a database user.
 pub const USER_CODE: &str = include_str!("staging/recovered_tables/user_code.sql");
@@ -14,3 +14,7 @@ pub const CREATE_DATABASE: &str = "
            WHEN 'c' THEN ' LOCALE_PROVIDER libc' ELSE '' END
         || coalesce(' ICU_RULES ' || quote_literal(d->>'daticurules'), '')
       FROM pg_database, to_jsonb(pg_database) d WHERE datname = current_database()";
+
+/// The failed copies of tables in the row `e` of `pg_stat_get_subscription_stats`, which exists since PostgreSQL 15.
+/// Version 19 has renamed the column.
+pub const COPY_ERRORS: &str = "coalesce(to_jsonb(e) -> 'sync_table_error_count', to_jsonb(e) -> 'sync_error_count')";

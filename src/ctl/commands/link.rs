@@ -32,7 +32,7 @@ pub enum LinkCommand {
     Create(CreateLinkArgs),
     /// Show the links with their lag, and why one has stopped
     List(ListLinksArgs),
-    /// Add new tables, and update the addresses of the servers
+    /// Add new tables and roles, and update passwords and addresses
     Refresh(RefreshLinkArgs),
     /// Find the rows that differ, while applications write
     Compare(CompareLinkArgs),
@@ -216,7 +216,7 @@ async fn on_target(
         }
         LinkCommand::Refresh(args) => {
             let is_fast = (args.fast || args.safe).then_some(args.fast);
-            Box::pin(copy::refresh(&link().await?, &args.copy.terms(), is_fast)).await?
+            Box::pin(copy::refresh(link().await?, &args.copy.terms(), is_fast)).await?
         }
         LinkCommand::Compare(_) => {
             let (found, exit) = Box::pin(compare::run(&link().await?)).await?;

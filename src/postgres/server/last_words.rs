@@ -24,9 +24,10 @@ const LEVELS: [&str; 14] = [
 /// The lines that the agent writes to the same file contain one of these texts.
 const OF_AGENT: [&str; 4] = [" DEBUG: ", " INFO: ", " WARNING: ", "\"message\":"];
 
-/// How the errors of a subscription begin that contain only names.
-const WITHOUT_ROWS: [&str; 18] = [
+/// How the errors of a subscription begin that contain only names, or a value only at the end, after a colon.
+const WITHOUT_ROWS: [&str; 25] = [
     "apply worker ",
+    "cannot truncate ",
     "conflict detected on ",
     "could not connect ",
     "could not create replication slot ",
@@ -35,14 +36,20 @@ const WITHOUT_ROWS: [&str; 18] = [
     "could not receive data from WAL stream",
     "could not start ",
     "duplicate key value violates ",
+    "function ",
+    "invalid input syntax for type ",
+    "invalid input value for enum ",
     "logical replication ",
     "new row for relation ",
     "no partition of relation ",
     "null value in column ",
     "permission denied ",
     "publisher did not send ",
+    "relation \"",
     "table synchronization worker ",
     "terminating logical replication ",
+    "user \"",
+    "value for domain ",
     "value too long for type ",
 ];
 
@@ -148,8 +155,15 @@ mod tests {
             t [8] LOG:  logical replication apply worker for subscription \"b\" has started\n\
             t [7] ERROR:  permission denied for table t\nt [7] DETAIL:  secret\n\
             t [8] ERROR:  value \"123456\" is out of range\nt [9] ERROR:  permission denied for table other\n";
-        let found = ["a", "b", "c"].map(|name| of_subscription(log, name));
-        assert_eq!(found, [Some("permission denied for table t"), None, None]);
+        let log = &format!(
+            "{log}t [6] LOG:  logical replication apply worker for subscription \"d\" has started\n\
+             t [6] ERROR:  invalid input value for enum mood: \"secret\"\n"
+        );
+        let found = ["a", "b", "c", "d"].map(|name| of_subscription(log, name));
+        assert_eq!(
+            found,
+            [Some("permission denied for table t"), None, None, Some("invalid input value for enum mood")]
+        );
     }
 
     #[test]

@@ -11,6 +11,7 @@ use serde::Deserialize;
 use tokio::time::{sleep, timeout};
 
 use crate::client::query::{self, IS_STOPPED};
+use crate::queries::COPY_ERRORS;
 use pgherd_cluster::link::{LinkPhase, object_name};
 use pgherd_cluster::symptoms::{FailingStep, LinkFault, LinkFaultKind};
 
@@ -40,9 +41,6 @@ const DATABASES: &str = "SELECT to_json(ARRAY(SELECT json_build_object('name', d
      FROM pg_database d WHERE d.oid IN (SELECT subdbid FROM pg_subscription WHERE subenabled OR subname ~ '^pgherd_' \
        UNION SELECT datoid FROM pg_replication_slots WHERE slot_name ~ '^pgherd_') ORDER BY d.datname LIMIT 16))";
 
-/// PostgreSQL counts the failed copies of tables since version 15.
-const COPY_ERRORS: &str = "(SELECT to_jsonb(e) -> 'sync_error_count' FROM pg_stat_get_subscription_stats(u.oid) e)";
-
 /// Whether a command holds the advisory lock of a link.
 const IS_BUSY: &str = "SELECT to_json(EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND granted \
      AND objsubid = 1 AND (classid::int8 << 32 | objid::int8) = hashtextextended({link}, 0)))";
@@ -56,7 +54,8 @@ const CONTENTS: &str = "SELECT json_build_array((SELECT coalesce(json_object_agg
        WHERE (nspname, relname, relkind) = ('pgherd_link', 'state', 'r') \
        AND ARRAY[nspowner, relowner] <@ ARRAY(SELECT oid FROM pg_roles WHERE rolsuper)))";
 
-const PHASE: &str = "SELECT turn -> 'phase' FROM ONLY pgherd_link.state";
+const STATE: &str =
+    "SELECT json_build_array(turn -> 'phase', settings @> '{\"is_in_doubt\": true}') FROM ONLY pgherd_link.state";
 
 /// A database with a subscription or with the slot of a link.
 #[derive(Clone, Default, Deserialize)]
@@ -79,6 +78,8 @@ struct Contents {
     uncopied: BTreeMap<String, u64>,
     /// `None`: the database is not the target of a link.
     phase: Option<LinkPhase>,
+    /// A side of the link may have gone back in time, and no comparison has held since.
+    is_in_doubt: bool,
 }
 
 /// A subscription and its processes.
@@ -120,6 +121,7 @@ impl Watched {
             if matches!(now.contents.phase, Some(LinkPhase::Closing | LinkPhase::Reopening | LinkPhase::CutOver)) {
                 seen.push(Fault::Link(LinkFaultKind::StrandedCutover));
             }
+            seen.extend(now.contents.is_in_doubt.then_some(Fault::Link(LinkFaultKind::Other)));
             if now.slots.get(&link).is_some_and(|pid| pid.is_none() || self.last.slots.get(&link) != Some(pid)) {
                 seen.push(Fault::Link(LinkFaultKind::Unread));
             }
@@ -181,7 +183,8 @@ pub(super) async fn watch(inner: Arc<ServerInner>) {
 
 /// Returns the lasting faults with their databases. `None`: the server did not answer.
 async fn look(inner: &ServerInner, watched: &mut BTreeMap<String, Watched>) -> Option<Vec<(String, Fault)>> {
-    let copy_errors = if inner.known.lock().version >= Some(150_000) { COPY_ERRORS } else { "NULL" };
+    let counted = format!("(SELECT {COPY_ERRORS} FROM pg_stat_get_subscription_stats(u.oid) e)");
+    let copy_errors = if inner.known.lock().version >= Some(150_000) { &counted } else { "NULL" };
     let query = DATABASES.replace("{is_stopped}", IS_STOPPED).replace("{copy_errors}", copy_errors);
     let databases: Vec<Database> = inner.read_json(&query).await.ok()?;
     watched.retain(|name, _| databases.iter().any(|database| database.name == *name));
@@ -202,8 +205,9 @@ async fn look(inner: &ServerInner, watched: &mut BTreeMap<String, Watched>) -> O
 async fn contents(inner: &ServerInner, database: &str) -> Option<Contents> {
     let session = inner.installation.visit(database).await.ok()?;
     let (uncopied, is_target) = serde_json::from_value(query::json(&session, CONTENTS).await.ok()?).ok()?;
-    let phase = if is_target { serde_json::from_value(query::json(&session, PHASE).await.ok()?).ok()? } else { None };
-    Some(Contents { uncopied, phase })
+    let (phase, is_in_doubt) =
+        if is_target { serde_json::from_value(query::json(&session, STATE).await.ok()?).ok()? } else { (None, false) };
+    Some(Contents { uncopied, phase, is_in_doubt })
 }
 
 async fn publish(inner: &ServerInner, faults: Vec<(String, Fault)>) {
@@ -264,7 +268,7 @@ mod tests {
             subscriptions: vec![Subscriber { is_enabled: true, copiers: vec![pid], ..Subscriber::default() }],
             contents: Contents {
                 uncopied: BTreeMap::from([(String::new(), tables.unsigned_abs().into())]),
-                phase: None,
+                ..Contents::default()
             },
             ..Database::default()
         };

@@ -15,9 +15,12 @@ use crate::support::wait::Wait;
 
 mod clusters;
 mod crashes;
+mod judge;
 mod load;
 mod moving;
+mod protections;
 mod refusals;
+mod trials;
 
 const LONG: Duration = Duration::from_secs(180);
 
@@ -155,7 +158,12 @@ fn advised(printed: &str) -> Vec<String> {
     statement.captures_iter(printed).map(|found| found[1].to_owned()).collect()
 }
 
-/// A plain server with the database `shop`, and the cluster `demo` with PostgreSQL 18.
+/// The statements with which `link drop` says to open the closed side.
+fn opening(printed: &str) -> &str {
+    printed.split_once("To open it: ").unwrap().1.lines().next().unwrap()
+}
+
+/// A plain server with the database `shop`, and the cluster `demo`, usually with PostgreSQL 18.
 struct Move {
     server: Option<Service>,
     cluster: Cluster,
@@ -167,7 +175,12 @@ struct Move {
 impl Move {
     /// `attributes`: those of the source's role `admin`.
     async fn start(major: u32, members: usize, attributes: &str, objects: &str) -> Option<Self> {
-        let (mut cluster, programs, port) = (configure("demo", members, 18)?, programs(major)?, free_port());
+        Self::between([major, 18], members, attributes, objects).await
+    }
+
+    /// Like [`Self::start`], with the major versions of the source and of the cluster.
+    async fn between([old, new]: [u32; 2], members: usize, attributes: &str, objects: &str) -> Option<Self> {
+        let (mut cluster, programs, port) = (configure("demo", members, new)?, programs(old)?, free_port());
         (0..members).for_each(|i| cluster.start(i));
         cluster.write("postgres.txt", PASSWORD);
         cluster.write("admin.txt", &format!("{ADMIN_PASSWORD}\r\n"));

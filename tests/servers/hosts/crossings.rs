@@ -139,6 +139,12 @@ impl Stage for Hosts<'_> {
         }
         if operation == Operation::Restore {
             self.ctl(&format!("link refresh {LINKED} --yes"))?;
+            if !self.ctl("link list").is_err_and(|said| said.contains("has gone back in time")) {
+                return Err("`link list` has forgotten the restore".to_owned());
+            }
+            let (source, file) = (address(OFFICE), format!("{}/restored.jsonl", self.home()));
+            self.ctl(&format!("link repair {LINKED} --keep {source} --save {file} --yes"))?;
+            self.ctl("link list")?;
         }
         if operation == Operation::UpgradeBack {
             self.ctl(&format!("link drop {LINKED} --force"))?;

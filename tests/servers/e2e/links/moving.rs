@@ -41,7 +41,7 @@ async fn the_guide_moves_a_database_in_without_a_superuser() {
             "Cut over" => &it.new,
             _ => &it.old,
         };
-        it.new.sql(&format!("ALTER ROLE app PASSWORD '{PASSWORD}'"));
+        it.new.with("dbname=postgres").sql(&format!("ALTER ROLE app PASSWORD '{PASSWORD}'"));
         assert_eq!(it.open_sides(), [writer.0 == it.old.0, writer.0 == it.new.0]);
         writer.with("user=app").sql("INSERT INTO orders DEFAULT VALUES");
         it.wait_equal("orders").await;
@@ -100,7 +100,7 @@ async fn move_many_objects(major: u32) {
         advised(&refused).iter().for_each(|statement| drop(it.old.sql(statement)));
     }
     it.link(&format!("cutover shop --yes {}", if major < 16 { "--no-way-back" } else { "" }), 0, &["4 sequences"]);
-    it.link("drop shop --yes", 0, &["CONNECTION LIMIT 9"]);
+    it.old.sql(super::opening(&it.link("drop shop --yes", 0, &["CONNECTION LIMIT 9"])));
     it.old.sql("SELECT lo_unlink(4711); TRUNCATE audit.amounts; ALTER ROLE admin IN DATABASE shop RESET role");
     let dump = |side: &Database| dump_of(&programs(18).unwrap(), &side.0);
     assert_eq!(differences(&dump(&it.old), &dump(&it.new)), [""; 0]);
@@ -130,6 +130,7 @@ async fn the_advised_rights_suffice_in_each_version() {
         for command in ["create shop SOURCE --yes", cutover] {
             advised(&it.link(command, 1, &[])).iter().for_each(|statement| drop(it.old.sql(statement)));
             it.link(command, 0, &[]);
+            it.new.with("dbname=postgres").sql(&format!("ALTER ROLE app PASSWORD '{PASSWORD}'"));
             it.link("compare shop", i32::from(command.ends_with("back")), &[]);
         }
         it.link("drop shop --yes", 0, &[]);

@@ -34,9 +34,10 @@ const OBSTACLES: [(&str, &str); 15] = [
     ),
     ("CREATE TABLE bad.f (i int, g int GENERATED ALWAYS AS (i) STORED PRIMARY KEY)", "the generated column g"),
     (
-        "CREATE TABLE bad.g (i int PRIMARY KEY); \
+        "CREATE FUNCTION bad.f(int) RETURNS int IMMUTABLE RETURN 1; ALTER FUNCTION bad.f OWNER TO app; \
+         CREATE TABLE bad.g (i int PRIMARY KEY CHECK (bad.f(i) > 0)); \
          ALTER TABLE bad.g ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY, OWNER TO app",
-        "bad.g forces row security",
+        "because bad.g forces row security",
     ),
     ("CREATE PUBLICATION every FOR ALL TABLES", "publication every has all tables"),
     (
@@ -144,13 +145,13 @@ async fn refuse_cutover(it: &Move) {
     it.cluster.until("two sessions", LONG, async || it.old.sql(sleep) == "2").await;
     let said = [
         "demo lacks index public.late",
-        "table public.orders has different",
+        "PUBLIC lacks SELECT on TABLE public.orders",
         "no large objects",
         "with its settings, has different",
         "extension absent is missing",
         "COMMIT PREPARED 'open'",
         "the superuser postgres",
-        "role app is in use",
+        "role app uses the database, and has no password",
         "demo is open, although",
     ];
     it.link("cutover shop --yes", 1, &said);
@@ -180,7 +181,7 @@ async fn a_copy_that_fails_can_be_completed_or_dropped() {
         "{ORDERS}; CREATE TABLE old AS SELECT 0 AS i; ALTER TABLE old ADD PRIMARY KEY (i), ADD CHECK (i > 0 OR version() ~ '^PostgreSQL 17')"
     );
     let Some(it) = Move::start(17, 1, "SUPERUSER", &objects).await else { return };
-    it.link("create shop SOURCE --yes", 9, &["fails to copy public.old"]);
+    it.link("create shop SOURCE --yes", 9, &["fails to copy public.old", "violates check constraint"]);
     wait_named(&it.cluster, SUBSCRIPTION_FAILS, "violates check constraint");
     it.link("cutover shop --yes", 1, &["pgherdctl link create demo shop"]);
     it.link("drop shop --yes", 0, &["lacks some rows"]);
