@@ -111,7 +111,7 @@ impl Link<'_> {
         Ok(RolePair { sides: &sides, writer, copied: &copied, refresh: &refresh, lock }.review())
     }
 
-    /// Those of the owners on the source whose names have more rights in the cluster. The database need not exist there.
+    /// The owners on the source whose names have more rights in the cluster. The database need not exist there.
     pub(super) async fn owner_obstacles(&self) -> Result<Vec<LinkObstacle>, LinkError> {
         let (source, target) =
             tokio::try_join!(ServerRoles::read(self.on(Source)), ServerRoles::read(&self.target.server))?;
@@ -154,12 +154,13 @@ impl Link<'_> {
         self.remember_roles(&[]).await
     }
 
-    /// Records the roles that are copies of each other: those `created` just now, and those with the same verifier.
+    /// Records the roles that are copies of each other: those `created` just now, and those with the same verifier that
+    /// use the database. The agents' roles of two clusters may have the same verifier, too, and must stay apart.
     pub(super) async fn remember_roles(&self, created: &[String]) -> Result<(), LinkError> {
         let ([source, target], mut copied) = (self.both_roles().await?, self.settings().copied_roles);
         for (name, role) in &target.roles {
             let is_equal = source.roles.get(name).is_some_and(|it| it.verifier == role.verifier);
-            let is_copy = role.verifier.is_some() || copied.contains_key(name) && source.has_passwords;
+            let is_copy = source.has_passwords && (copied.contains_key(name) || role.has_rights && role.has_scram());
             if created.contains(name) || is_equal && is_copy {
                 copied.insert(name.clone(), role.password_mark().to_owned());
             }

@@ -16,9 +16,10 @@ use pgherd_cluster::link::{LinkSide, LinkTurn};
 pub(super) const IS_LOCKED: &str = "EXISTS (SELECT FROM pg_db_role_setting JOIN pg_database d ON d.oid = setdatabase \
     WHERE datname = current_database() AND setrole = 0 AND 'default_transaction_read_only=YES' = ANY (setconfig))";
 
-/// Whether it may do so. A user's setting must survive, and a trigger that fires for arriving rows may have to write.
+/// Whether the link may make it read-only. A user's setting must survive, and a trigger that fires for arriving rows may have to write.
 const MAY_LOCK: &str = "NOT EXISTS (SELECT FROM pg_db_role_setting JOIN pg_database d ON d.oid = setdatabase, \
-      unnest(setconfig) it WHERE datname = current_database() AND setrole = 0 AND it ~ '^default_transaction_read_only=' \
+      unnest(setconfig) it WHERE datname = current_database() AND setrole = 0 \
+      AND it ~ '^default_transaction_read_only=' \
     UNION ALL SELECT FROM pg_trigger WHERE tgenabled IN ('A', 'R'))";
 
 /// The number of rows that transactions have changed, also those that were rolled back.
@@ -98,7 +99,7 @@ impl Link<'_> {
         self.save(|settings| settings.closed = Some(state)).await
     }
 
-    /// Fails if the closed side shows traces of a write. A crash also advances sequences, so that is no proof.
+    /// Fails if the closed side shows traces of a write. They are no proof: a crash also advances sequences.
     pub(super) async fn check_closed(&self, turn: &LinkTurn) -> Result<(), LinkError> {
         let side = turn.writer.other();
         let Some(before) = self.settings().closed else { return Ok(()) };

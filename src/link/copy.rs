@@ -27,7 +27,8 @@ use pgherd_operations::link::turns::TurnStore as _;
 use pgherd_operations::record::RunRecord;
 use pgherd_postgres::queries::COPY_ERRORS;
 
-/// After that many failed attempts to copy a table, or to look at the copy, the command stops waiting. A failover costs fewer.
+/// After that many failed attempts to copy a table, or to look at the copy, the command stops waiting. A failover
+/// costs fewer.
 const MAX_FAILURES: u64 = 10;
 
 /// From this version on, PostgreSQL counts them.

@@ -1,5 +1,5 @@
-//! Notices that a side has gone back in time. A publisher sends each change once, so the link then goes on as if nothing
-//! were missing. It stays in doubt until a comparison holds.
+//! Notices that a side has gone back in time. A publisher sends each change once, so the link then goes on as if
+//! nothing were missing. It stays in doubt until a comparison holds.
 
 use super::Link;
 use super::error::LinkError;

@@ -188,7 +188,7 @@ impl Link<'_> {
         let values = [&relations(), &oids(tables.values()), &escape_literal(&self.object), &exempt];
         let query = filled(include_str!("obstacles.sql"), &values.map(String::as_str));
         let mut found: Vec<LinkObstacle> = publisher.rows(&query).await?;
-        found.extend(self.code_obstacles(from, tables).await?);
+        found.extend(self.code_obstacles(from, (from, tables)).await?);
         let names = BTreeMap::from_iter(tables.iter().map(|(name, table)| (table.oid, name)));
         let refresh = if self.operator.can_exclude() { String::new() } else { self.command("refresh") + " " };
         for obstacle in &mut found {
@@ -201,7 +201,29 @@ impl Link<'_> {
         Ok(found)
     }
 
-    async fn code_obstacles(&self, from: LinkSide, tables: &LinkTables) -> Result<Vec<LinkObstacle>, LinkError> {
+    /// Whether the subscription to this side must apply all changes as its own role, because PostgreSQL applies none as
+    /// an owner who is subject to row security. Fails if it would then run a user's code.
+    pub(super) async fn must_pass_row_security(&self, from: LinkSide) -> Result<bool, LinkError> {
+        // The subscriber's definitions count: an owner may have removed the code on the publisher only.
+        let (side, tables) = (from.other(), self.tables(from.other()).await?);
+        if !tables.values().any(|table| table.limits_owner) {
+            return Ok(false);
+        }
+        let mut found = self.code_obstacles(from, (side, &tables)).await?;
+        for obstacle in &mut found {
+            let table = tables.values().find(|table| Some(table.oid) == obstacle.relation);
+            let name = table.map(|table| format!("table {} ", table.shown())).unwrap_or_default();
+            obstacle.text = format!("{}: {name}{}", self.label(side), obstacle.text);
+        }
+        self.refuse("the subscription stays as it is", found).map(|()| true)
+    }
+
+    /// The code that a superuser would run for the changes of `from`, by the definitions of these tables of a side.
+    async fn code_obstacles(
+        &self,
+        from: LinkSide,
+        (side, tables): (LinkSide, &LinkTables),
+    ) -> Result<Vec<LinkObstacle>, LinkError> {
         #[derive(Deserialize)]
         struct Exposed {
             relation: u32,
@@ -232,7 +254,13 @@ impl Link<'_> {
             };
             LinkObstacle { text, next, relation: Some(relation), risk: Some(Risk::Code) }
         };
-        Ok(publisher.rows(&query).await?.into_iter().map(obstacle).collect())
+        let mut found = Vec::from_iter(self.on(side).rows(&query).await?.into_iter().map(obstacle));
+        if let Some(table) = forced.filter(|_| self.settings().is_both_ways) {
+            let text = "forces row security, so a superuser would apply all changes, and run what owners add later";
+            let obstacle = LinkObstacle::new(text, "let only one side write").unless_accepted(Risk::Code);
+            found.push(LinkObstacle { relation: Some(table.oid), ..obstacle });
+        }
+        Ok(found)
     }
 
     /// The rights that the source's role lacks for a cut-over, and for the way back if that `is_wanted`.

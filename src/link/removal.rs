@@ -143,7 +143,8 @@ pub async fn run(link: &Link<'_>, is_forced: bool) -> Result<Exit, LinkError> {
     let place = match publishers.contains(&Source) {
         true => "there",
         false => {
-            "open it from another database with ALTER DATABASE, CONNECTION LIMIT -1 and RESET default_transaction_read_only; then in it"
+            "open it from another database with ALTER DATABASE, CONNECTION LIMIT -1 and RESET \
+             default_transaction_read_only; then in it"
         }
     };
     let left = LinkError::new(format!("{source} still has its part, which may keep WAL")).because(error);

@@ -128,15 +128,14 @@ impl Link<'_> {
             oids(tables.iter().copied())
         );
         let statements = format!(
-            "{} ROLE {name} LOGIN REPLICATION BYPASSRLS PASSWORD {}; GRANT CONNECT ON DATABASE {} TO {name}; \
+            "{} ROLE {name} LOGIN REPLICATION BYPASSRLS; GRANT CONNECT ON DATABASE {} TO {name}; \
              GRANT USAGE ON SCHEMA {} TO {name}; GRANT SELECT ON {} TO {name}",
             if self.has_role(from).await? { "ALTER" } else { "CREATE" },
-            escape_literal(&scram_sha_256(self.secrets.password.as_bytes())),
             escape_identifier(&publisher.address.dbname),
             listed(publisher.texts(&schemas).await?),
             listed(names)
         );
-        publisher.define_quietly(&statements).await
+        publisher.run(&statements).await
     }
 
     /// The connection string of the subscription, as a constant.
@@ -162,21 +161,23 @@ impl Link<'_> {
         Ok(escape_literal(&Vec::from_iter(pairs).join(" ")))
     }
 
-    /// Creates the subscription disabled, or gives it the present addresses and settings. `is_copying`: it is to copy
-    /// tables next.
+    /// Creates the subscription disabled, or gives it the present addresses, password and settings. `is_copying`: it
+    /// is to copy tables next.
     pub(super) async fn subscribe(&self, from: LinkSide, is_copying: bool) -> Result<(), LinkError> {
         let (subscriber, name, settings) = (self.on(from.other()), &self.object, self.settings());
         let connection = self.connection(from, is_copying).await?;
-        if self.cluster(from).is_some() {
-            // Some minor versions of the subscriber replace `options`.
-            let options = sender_options(is_copying);
-            let each = options.split_whitespace().filter(|word| *word != "-c");
-            self.on(from).run(&String::from_iter(each.map(|it| format!("ALTER ROLE {name} SET {it};")))).await?;
-        }
         let mut options = format!("synchronous_commit = {}", if settings.is_fast { "off" } else { "on" });
         if subscriber.facts().await?.version >= APPLIES_AS_OWNER {
-            // PostgreSQL applies no change as a role that is subject to row security. `code_obstacles` guards this.
-            options += &format!(", run_as_owner = {}", self.tables(from).await?.values().any(|it| it.limits_owner));
+            options += &format!(", run_as_owner = {}", self.must_pass_row_security(from).await?);
+        }
+        if self.cluster(from).is_some() {
+            let (verifier, sender) = (scram_sha_256(self.secrets.password.as_bytes()), sender_options(is_copying));
+            // Some minor versions of the subscriber replace `options`, so the role has them, too.
+            let changes = sender.split_whitespace().filter(|word| *word != "-c").map(|it| format!("SET {it}"));
+            let changes = changes.chain([format!("PASSWORD {}", escape_literal(&verifier))]);
+            self.on(from)
+                .define_quietly(&String::from_iter(changes.map(|it| format!("ALTER ROLE {name} {it};"))))
+                .await?;
         }
         let statement = if self.subscription(from).await?.is_some() {
             format!("ALTER SUBSCRIPTION {name} CONNECTION {connection}; ALTER SUBSCRIPTION {name} SET ({options})")

@@ -58,8 +58,8 @@ impl Link<'_> {
         Ok(found)
     }
 
-    /// Fails if the source cannot reach the cluster, or `pg_hba` refuses it there. The link's role does not exist yet, so
-    /// the login gets as far as a refusal that names it.
+    /// Fails if the source cannot reach the cluster, or `pg_hba` refuses it there. The link's role does not exist
+    /// yet, so the login gets as far as a refusal that names it.
     pub(super) async fn try_way_back(&self) -> Result<(), LinkError> {
         let (source, name) = (self.on(Source), &self.object);
         let statement = format!(

@@ -36,7 +36,7 @@ pub(super) struct RolePair<'a> {
     pub(super) copied: &'a BTreeMap<String, String>,
     /// The command that copies missing roles from the source.
     pub(super) refresh: &'a str,
-    /// That of the following side.
+    /// The lock of the following side.
     pub(super) lock: WriteLock,
 }
 

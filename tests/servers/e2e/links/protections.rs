@@ -102,3 +102,23 @@ async fn a_superuser_cannot_write_to_a_closed_side_unnoticed() {
     it.old.sql(super::opening(&it.link("drop shop --force", 0, &[])));
     it.old.with("user=app").sql("INSERT INTO codes VALUES ('open')");
 }
+
+/// The owner's check has arrived while the owner applied the changes, and is gone on the source.
+#[tokio::test(flavor = "multi_thread")]
+async fn later_row_security_lets_no_superuser_run_the_code_of_the_copy() {
+    let check = "CREATE FUNCTION fine(int) RETURNS bool IMMUTABLE RETURN true; \
+                 ALTER TABLE orders ADD CONSTRAINT own CHECK (fine(id))";
+    let Some(it) = Move::start(17, 1, "SUPERUSER", &format!("{ORDERS}; {check}")).await else { return };
+    it.link("create shop SOURCE --yes", 0, &[]);
+    let force = "ALTER TABLE orders ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY";
+    it.old.sql(&format!("{force}, DROP CONSTRAINT own"));
+    it.link("refresh shop --yes", 0, &[]);
+    it.new.sql(force);
+    let refused = super::shell(&it.cluster, "pgherdctl link refresh shop --yes").output().unwrap();
+    assert!(super::text(&refused).contains("demo: table public.orders can run the code"), "{refused:?}");
+    assert_eq!(it.new.sql("SELECT subrunasowner FROM pg_subscription"), "f");
+    it.new.sql("ALTER TABLE orders DROP CONSTRAINT own");
+    it.link("refresh shop --yes", 0, &[]);
+    it.old.sql("INSERT INTO orders DEFAULT VALUES");
+    it.wait_equal("orders").await;
+}
