@@ -12,9 +12,9 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use super::Link;
-use super::closed::ClosedState;
 use super::database::LinkDatabase;
 use super::error::LinkError;
+use super::record::ClosedState;
 use super::tables::{LinkTable, LinkTables};
 use pgherd_answers::documents::{LinkComparison, RowDifference, TableDifference};
 use pgherd_answers::exit::Exit;

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use super::closed::WriteLock;
 use super::database::LinkDatabase;
 use super::ends;
 use super::error::{LinkError, Look};
@@ -12,6 +11,7 @@ use super::obstacles::LinkObstacle;
 use super::ports::{Clients, Operator};
 use super::record::{self, FORCED_TURN, LinkSideRow, Reopening, Risk};
 use super::schema::ViewRows;
+use super::write_lock::WriteLock;
 use super::{Link, cancellable};
 use pgherd_answers::exit::Exit;
 use pgherd_answers::view::counted;

@@ -48,7 +48,7 @@ SELECT object, hashtextextended(whole COLLATE "C", 0) AS hash, hashtextextended(
         FROM pg_proc WHERE proleakproof AND oid IN (SELECT id FROM objects WHERE class = 'pg_proc'::regclass)
     UNION ALL SELECT 'the database, with its settings,', concat(datdba::regrole, ARRAY(
         SELECT concat(setrole::regrole, replace(lower(setting), '"', '')) COLLATE "C" FROM pg_db_role_setting, unnest(setconfig) setting
-        -- `other_role.sql` advises the first setting for one side, and `closed.rs` makes the second.
+        -- `other_role.sql` advises the first setting for one side, and `write_lock.rs` makes the second.
         WHERE setdatabase = d.oid AND (setrole, setting) NOT IN ((quote_ident(current_user)::regrole::oid, 'role=none'), (0, 'default_transaction_read_only=YES'))
         ORDER BY 1)), NULL FROM pg_database d WHERE datname = current_database()
 ) texts (object, whole, shape)

@@ -47,6 +47,7 @@ mod stream;
 mod survival;
 mod tables;
 mod trials;
+mod write_lock;
 
 use database::{DatabaseAddress, LinkDatabase, json_literal};
 use ends::ClusterEnd;

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use postgres_protocol::escape::escape_literal;
 use serde::{Deserialize, Serialize};
 
-use super::closed::{ClosedState, WriteLock};
 use super::database::{DatabaseAddress, LinkDatabase, filled, json_literal};
 use super::error::LinkError;
+use super::write_lock::WriteLock;
 use pgherd_cluster::link::{LinkSide, LinkTurn};
 use pgherd_operations::link::turns::{self, TurnStore};
 use pgherd_postgres::client::libpq::Keywords;
@@ -58,6 +58,15 @@ pub(super) struct KeptRow {
     pub(super) key: String,
     /// By column; none if that side had no such row.
     pub(super) values: Vec<Vec<Option<String>>>,
+}
+
+/// What stays the same on a closed side while nobody writes there.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct ClosedState {
+    /// The last values of the sequences that were used. Arriving rows do not use any.
+    pub(super) sequences: BTreeMap<String, i64>,
+    /// The changed rows that PostgreSQL has counted. `None`: the side follows the other, whose changes count, too.
+    pub(super) changes: Option<u64>,
 }
 
 /// The column `settings` of the target's table `state`.

@@ -6,11 +6,10 @@ use postgres_protocol::escape::{escape_identifier, escape_literal};
 use serde::Deserialize;
 
 use super::Link;
-use super::closed::ClosedState;
 use super::database::{LinkDatabase, filled, json_literal};
 use super::error::LinkError;
 use super::obstacles::LinkObstacle;
-use super::record::{Risk, fence};
+use super::record::{ClosedState, Risk, fence};
 use super::tables::{self, relations};
 use pgherd_cluster::link::LinkSide::{self, Source, Target};
 

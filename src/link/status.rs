@@ -6,10 +6,10 @@ use std::time::Duration;
 use postgres_protocol::escape::escape_identifier;
 use tokio::time::Instant;
 
-use super::closed::WriteLock;
 use super::error::{LinkError, Look};
 use super::record::LinkSideRow;
 use super::tables::{LinkTables, relations, shown_name, uncarried};
+use super::write_lock::WriteLock;
 use super::{Link, TargetCluster};
 use pgherd_answers::documents::{LinkEntry, LinkList, LinkRemark, LinkSideEntry, LinkStateWord};
 use pgherd_answers::exit::Exit;

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use postgres_protocol::escape::escape_identifier;
 
 use super::{Membership, RoleAccess, ServerRoles, unequal};
-use crate::closed::WriteLock;
 use crate::database::listed;
 use crate::obstacles::LinkObstacle;
 use crate::record::Risk;
 use crate::status::some_of;
+use crate::write_lock::WriteLock;
 use pgherd_cluster::link::LinkSide::{self, Source, Target};
 
 /// From this version on, each membership has its own options `INHERIT` and `SET`.
