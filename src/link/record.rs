@@ -60,7 +60,7 @@ pub(super) struct KeptRow {
     pub(super) values: Vec<Vec<Option<String>>>,
 }
 
-/// What stays the same on a closed side while nobody writes there.
+/// The sequence values and the row counter of a closed side. A write there may change them.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct ClosedState {
     /// The last values of the sequences that were used. Arriving rows do not use any.

@@ -85,7 +85,7 @@ impl RolePair<'_> {
             found.obstacles = promoted_owners(&self.sides[Source], &self.sides[Target]);
         }
         for name in BTreeSet::from_iter(self.sides.iter().flat_map(|side| side.roles.keys())) {
-            // The cluster's superusers are the cluster's own, whatever the source calls so.
+            // A superuser of the cluster is not compared with a role of the source that only has the same name.
             if self.sides[Target].roles.get(name).is_some_and(|it| it.is_superuser) && !self.copied.contains_key(name) {
                 continue;
             }
