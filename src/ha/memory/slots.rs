@@ -20,6 +20,9 @@ pub struct SlotMemory {
     pub synchronised: BTreeSet<String>,
     /// Logical slots are not copied before this time, monotonic.
     pub copy_hold_ms: Option<u64>,
+    /// Since when this standby has lacked the copy of a logical slot, monotonic.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub missing_since_ms: Option<u64>,
     /// By the name of a logical slot: the restarts of this standby for copies of that slot.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub copy_restarts: BTreeMap<String, CopyRestarts>,

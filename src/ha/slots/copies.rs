@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use crate::context::Context;
 use crate::decision::{Step, Task};
 use crate::reason::Reason;
-use pgherd_cluster::{ClusterView, Member, SlotAdvance, SlotCopyUpdate, SlotState, Upstream, WantedSlot};
+use pgherd_cluster::{ClusterView, Member, SlotAdvance, SlotCopyUpdate, SlotState, Upstream, WantedSlot, as_ms};
 
 use super::wanted;
 
@@ -75,7 +75,7 @@ pub(super) fn order(cx: &mut Context<'_>, view: &ClusterView, wanted: &[WantedSl
         cx.step(Step::UpdateSlotCopies(update));
     }
     // A primary that continues in failsafe mode is not asked for new copies.
-    if cx.promised_leader().is_some() { None } else { copy(cx, missing, primary) }
+    if cx.promised_leader().is_some() { None } else { copy(cx, view, missing, primary) }
 }
 
 /// The work for the existing copies, and the slots that must still be copied. `None`: nothing can be done.
@@ -139,11 +139,26 @@ fn is_given_up(cx: &mut Context<'_>, name: &str) -> bool {
     is_given_up
 }
 
-fn copy(cx: &mut Context<'_>, missing: Vec<WantedSlot>, leader: Upstream) -> Option<Reason> {
+/// How long the standbys before this one, by name, get for their restarts. Commits need a standby that stays up.
+///
+/// Each may see a new slot a cycle later than this one, and needs another cycle to report its restart. One that does
+/// not stream gets `ttl` to come back.
+fn turn_ms(cx: &Context<'_>, view: &ClusterView) -> u64 {
+    let (cycle_ms, ttl_ms) = (as_ms(cx.settings().loop_wait), as_ms(cx.settings().ttl));
+    let copies = |member: &&Member| !view.has_lock(&member.name) && !member.tags().nofailover();
+    let before = view.members.iter().filter(|member| member.name < *cx.me()).filter(copies);
+    before.map(|member| 2 * cycle_ms + if member.is_streaming() { 0 } else { ttl_ms }).sum()
+}
+
+fn copy(cx: &mut Context<'_>, view: &ClusterView, missing: Vec<WantedSlot>, leader: Upstream) -> Option<Reason> {
     if missing.is_empty() {
+        cx.memory.slots.missing_since_ms = None;
         return None;
     }
-    if cx.awaits(cx.memory.slots.copy_hold_ms) {
+    let now_ms = cx.now();
+    let since_ms = *cx.memory.slots.missing_since_ms.get_or_insert(now_ms);
+    let turn_at_ms = since_ms.saturating_add(turn_ms(cx, view));
+    if cx.awaits(cx.memory.slots.copy_hold_ms.max(Some(turn_at_ms))) {
         return None;
     }
     let names = missing.iter().map(|slot| slot.name.clone()).collect();

@@ -95,6 +95,33 @@ fn a_standby_copies_a_logical_slot_that_the_leader_has() {
 }
 
 #[test]
+fn standbys_restart_for_a_new_slot_one_after_the_other() {
+    // This member, the state of the other standby, its tags, and the seconds after which this member restarts.
+    for (me, other, state, tags, expected) in [
+        ("b", "c", "streaming", json!({}), 0),
+        ("c", "b", "streaming", json!({}), 20),
+        ("c", "b", "starting", json!({}), 50),
+        ("c", "b", "streaming", json!({"nofailover": true}), 0),
+    ] {
+        let members =
+            cluster().member_field(other, "replication_state", json!(state)).member_field(other, "tags", tags);
+        let mut scenario = scenario(me, published(members, 950).build()).running(false).with(with_feed());
+        let monitor = scenario.seen.instance.monitor.as_mut().unwrap();
+        monitor.slots = ["a", other, "keep"].map(physical).into();
+        monitor.receiver = Some(pgherd_cluster::WalReceiver { status: Some("streaming".into()), ..Default::default() });
+        follows(&mut scenario.seen.done);
+        let restarts = (0..100).step_by(10).find(|_| {
+            let decision = scenario.decide();
+            let copies = matches!(task_of(&decision), Some(Task::CopySlots { .. }));
+            scenario.memory = decision.memory;
+            scenario.seen.now_ms += 10_000;
+            copies
+        });
+        assert_eq!(restarts, Some(expected), "{me} beside {other}, {state}");
+    }
+}
+
+#[test]
 fn a_standby_does_not_keep_restarting_for_a_copy_that_does_not_last() {
     let others = [physical("a"), physical("c"), physical("keep")];
     let mut scenario = replica(published(cluster(), 950).build(), &others);
