@@ -52,6 +52,9 @@ pub struct ServerHealth {
     /// The subscriptions of a primary that have no working process: enabled ones, and those of links.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub stopped_subscriptions: Vec<Subscription>,
+    /// The databases that have the subscription or the slot of a link.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub linked_databases: Vec<String>,
     /// Space that is available to the server on the file system of `pg_wal`; `None`: unknown.
     #[serde(default)]
     pub free_bytes: Option<u64>,

@@ -216,7 +216,8 @@ pub struct Monitor {
     pub senders: Vec<WalSender>,
     /// The server's `synchronous_commit`.
     pub synchronous_commit: String,
-    /// A role, a database or a subscription has a `synchronous_commit` that waits for no standby.
+    /// A role or a database has a `synchronous_commit` that waits for no standby, or a subscription runs. When the
+    /// postmaster dies, a subscription stops waiting, and still confirms its commit to the publisher.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_local_commits: bool,
     /// The number of a primary's subscriptions that receive no changes; `None`: 0.

@@ -54,7 +54,10 @@ fn loss(cx: &Context<'_>, view: &ClusterView, monitor: &Monitor) -> Option<Strin
         (!cx.is_sync_mode(), "replication is asynchronous"),
         (!view.sync.is_leader(cx.me()) || view.sync.voters.is_empty(), "there is no synchronous standby"),
         (!monitor.do_commits_wait(), "by synchronous_commit, commits wait for no standby"),
-        (monitor.has_local_commits, "the commits of a role, a database or a subscription wait for no standby"),
+        (
+            monitor.has_local_commits,
+            "the commits of a role, a database or a subscription may not have reached a standby",
+        ),
         (!view.members.iter().all(Member::runs_pgherd), "a member runs Patroni"),
         (!cx.instance().can_rewind, "it could not follow a new leader without pg_rewind"),
         (cx.settings().synchronous_mode_strict && spare == 0, "in strict mode, a new leader would wait for it"),

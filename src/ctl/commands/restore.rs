@@ -14,14 +14,15 @@ use crate::change::confirm::confirm_by_name;
 use crate::change::member_request::fields;
 use crate::change::operation::{self, EndedRun};
 use crate::change::pooler::{HOLD_LIMIT, PoolerArgs, Poolers};
+use crate::gather::server_health;
 use crate::plan::commits::Intent;
 use crate::{Context, CtlError, Exit};
 use pgherd_answers::render::yaml;
 use pgherd_answers::view::{Groups, bytes};
-use pgherd_cluster::MemberName;
 use pgherd_cluster::operations::order::{Order, OrderTerms};
 use pgherd_cluster::operations::refusal::RefusalCode;
 use pgherd_cluster::restore::{RestorePoint, RestoreReport};
+use pgherd_cluster::{ClusterView, MemberName};
 
 mod groups;
 
@@ -79,6 +80,7 @@ pub(super) async fn run(context: &Context<'_>, args: &RestoreArgs) -> Result<Exi
          replication slots are lost, and the replicas are cloned again.",
         plan.backup, plan.timeline,
     ))?;
+    warn_of_links(&session, &view, leader).await?;
     let replicas: Vec<&str> = view.members.iter().map(|it| it.name.as_str()).filter(|it| leader != *it).collect();
     session.check_commits(&view, &[Intent::Absence(&replicas)], args.force).await?;
     let poolers = if args.no_wait { Vec::new() } else { args.poolers.addresses(&view) };
@@ -100,6 +102,18 @@ pub(super) async fn run(context: &Context<'_>, args: &RestoreArgs) -> Result<Exi
     run.through_pause(&poolers, HOLD_LIMIT, |_| false).await?;
     report_outcome(&session, leader, run.until_end().await?, &target)?;
     if session.has_wait_option() { session.wait_until_healthy(&view).await } else { Ok(Exit::Done) }
+}
+
+/// Names the links of the cluster. The other side of a link does not go back in time.
+async fn warn_of_links(session: &ClusterSession<'_>, view: &ClusterView, leader: &MemberName) -> Result<(), CtlError> {
+    let mut reports = server_health::ask(session.context(), view).await?;
+    for database in reports.remove(leader).into_iter().flatten().flat_map(|it| it.health.linked_databases) {
+        session.warn(&format!(
+            "database {database} has a link, which the restore stops. If this cluster sends changes, the link ends; \
+             otherwise it lacks the later rows until a repair. Afterwards, see: pgherdctl link list"
+        ))?;
+    }
+    Ok(())
 }
 
 fn report_outcome(

@@ -83,7 +83,7 @@ const OVERDUE: &str = "EXISTS (SELECT FROM pg_catalog.pg_stat_activity a WHERE a
 /// See [`Monitor::has_local_commits`].
 const LOCAL_COMMITS: &str = "EXISTS (SELECT FROM (SELECT pg_catalog.split_part(item, '=', 2) \
        FROM pg_catalog.pg_db_role_setting s, pg_catalog.unnest(s.setconfig) item WHERE item LIKE 'synchronous_commit=%' \
-       UNION ALL SELECT u.subsynccommit FROM pg_catalog.pg_subscription u WHERE u.subenabled) levels (level) \
+       UNION ALL SELECT 'local' FROM pg_catalog.pg_subscription u WHERE u.subenabled) levels (level) \
      WHERE pg_catalog.lower(level) IN ('local', 'off', 'false', 'no', '0'))";
 
 /// Whether the subscription `u` has no working process, although it is enabled or belongs to a link.
@@ -459,6 +459,9 @@ pub async fn server_health(client: &Client) -> Result<Value, Error> {
          'stopped_subscriptions', ARRAY(SELECT pg_catalog.json_build_object('name', u.subname, 'database', e.datname) \
            FROM pg_catalog.pg_subscription u JOIN pg_catalog.pg_database e ON e.oid = u.subdbid \
            WHERE {is_stopped} ORDER BY u.subname), \
+         'linked_databases', ARRAY(SELECT e.datname FROM pg_catalog.pg_database e WHERE e.oid IN ( \
+           SELECT u.subdbid FROM pg_catalog.pg_subscription u WHERE u.subname ~ '^pgherd_' \
+           UNION SELECT s.datoid FROM pg_catalog.pg_replication_slots s WHERE s.slot_name ~ '^pgherd_') ORDER BY 1), \
          'settings', (SELECT COALESCE(pg_catalog.json_object_agg(c.name, c.setting), '{}'::json) \
            FROM pg_catalog.pg_settings c WHERE c.source IN ('command line', 'configuration file') \
            AND c.name !~ '[.]|command$|conninfo|_file$|_directory$|_directories$|_dir$|^recovery_|_names$' \

@@ -5,6 +5,7 @@ use std::time::Duration;
 use pgherd::generated::crossings::{ClusterKind, Operation};
 
 use super::{Miss, Target, Walk, output_of, until};
+use crate::support::harness::stderr;
 
 pub const VERSION: &str = "SELECT current_setting('server_version_num')::int / 10000";
 
@@ -134,6 +135,11 @@ fn recover(walk: &Walk<'_>) -> Result<(), Miss> {
 fn restore(walk: &Walk<'_>) -> Result<(), Miss> {
     let point = restore_point(walk, "clean")?;
     walk.write("CREATE TABLE mistake ()")?;
+    if walk.kind == ClusterKind::Linked {
+        let dry_run = ["restore", "--to-name", &point, "--dry-run"];
+        let said = stderr(&walk.stage.pgherdctl(Target::Own).args(dry_run).output().unwrap());
+        assert!(said.contains("has a link, which the restore stops"), "{said}");
+    }
     walk.order(&format!("restore --to-name {point} --confirm {}", name(walk)?))?;
     Ok(walk.expect("SELECT to_regclass('mistake') IS NULL", "t")?)
 }
