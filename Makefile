@@ -20,12 +20,12 @@ ALONE = $(WITH_ROUNDS) PGHERD_TEST_ALONE=1 $(NEXTEST) --workspace --profile rele
 # The parts of the second tier. Each commit has the next one.
 SLICES := 12
 SLICE ?= $(shell echo $$(($$(git rev-list --count HEAD) % $(SLICES) + 1)))
-SETUPS := $(addprefix setup-,demo book package quick test container statefulset drivers)
+SETUPS := $(addprefix setup-,demo book package quick test container statefulset drivers pgcopydb)
 
 .PHONY: help demo quick test test-slice test-only test-newest test-release test-seeds test-install run-tests fmt lint \
   doc generated build book install package build-for-glibc image $(SETUPS) setup-citus setup-released record-release \
-  bench bench-citus bench-pooler bench-applications bench-at-rest bench-ctl bench-backup recording campaign fuzz clean \
-  $(addprefix campaign-,plain fleet sites citus)
+  bench bench-citus bench-pooler bench-applications bench-at-rest bench-ctl bench-backup bench-links recording campaign fuzz \
+  clean $(addprefix campaign-,plain fleet sites citus)
 
 help:
 	@echo 'make demo          a cluster with three members on this machine'
@@ -165,6 +165,10 @@ bench-citus: setup-citus $(if $(PROGRAMS),,build)
 bench-applications: export PGHERD_TEST_PROGRAMS := $(abspath $(or $(PROGRAMS),target/release))
 bench-applications: setup-test setup-drivers $(if $(PROGRAMS),,build)
 	$(ALONE) 'test(/applications::(benchmark|every_driver)/)' --ignore-default-filter
+
+bench-links: export PGHERD_TEST_PROGRAMS := $(abspath $(or $(PROGRAMS),target/release))
+bench-links: setup-test setup-pgcopydb $(if $(PROGRAMS),,build)
+	$(WITH_ROUNDS) $(CARGO) test --locked --test servers -- --ignored --nocapture links::benchmark::
 
 bench-pooler: setup-test
 	PGHERD_POOLER_SWITCHOVERS=20 $(CARGO) test --locked --test servers through_haproxy_and_pgbouncer -- --nocapture

@@ -107,7 +107,7 @@ impl Link<'_> {
         let (tables, mut found) = (self.tables(from.other()).await?, Blockers::new());
         for name in BTreeSet::from_iter(changes.iter().map(|change| &change.table)) {
             // Without a key, the rows that the transaction replaces are not known.
-            if let Some(table) = tables.get(name).filter(|table| table.key_columns().next().is_some()) {
+            if let Some(table) = tables.get(name).filter(|table| table.has_key()) {
                 found.insert(name.clone(), self.collisions(from.other(), table, &changes).await?);
             }
         }

@@ -2,7 +2,6 @@
 SELECT sum(hashtextextended(it COLLATE "C", 0))::text FROM (
     SELECT (oid, relnatts, relowner, relacl, relrowsecurity, relforcerowsecurity, reloptions)::text FROM pg_class
         WHERE relkind IN ('r', 'p', 'v', 'm', 'f', 'S') AND relpersistence <> 't' AND (relpersistence = 'p' OR relacl IS NOT NULL)
-    UNION ALL SELECT 'large objects' WHERE EXISTS (SELECT FROM pg_largeobject_metadata)
     UNION ALL SELECT (attrelid, attnum, attacl)::text FROM pg_attribute WHERE attacl IS NOT NULL
     UNION ALL SELECT (p.oid, p.xmin)::text FROM pg_proc p JOIN pg_namespace n ON n.oid = pronamespace WHERE nspname !~ '^pg_temp'
     UNION ALL SELECT (objid, refobjid)::text FROM pg_depend WHERE refclassid = 'pg_proc'::regclass AND refobjid >= 16384

@@ -49,7 +49,10 @@ impl Link<'_> {
         };
         let next = match self.settings().has_no_way_back {
             true => format!("stop the superuser's program, and bring its rows to {}", self.label(turn.writer)),
-            false => format!("stop the superuser's program; then: {}", self.command("compare")),
+            false => format!(
+                "stop the superuser's program, unless a failover explains it; then: {}",
+                self.command("compare")
+            ),
         };
         let text =
             format!("{} is closed, but seems to have taken writes that the link does not carry", self.label(side));

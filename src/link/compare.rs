@@ -81,7 +81,10 @@ pub(super) struct StartingPoint {
     turn: u64,
     basis: [String; 2],
     history: [String; 2],
+    crashes: [i64; 2],
     closed: Option<ClosedState>,
+    /// See [`Link::clocks`].
+    clocks: Option<[i64; 2]>,
 }
 
 /// The hash of a key, the key, and the hash of the row.
@@ -112,11 +115,16 @@ impl WorkMeter {
     pub(super) fn tell(&mut self, link: &Link<'_>, what: &str, done: u64, total: u64) -> Result<String, LinkError> {
         let progress = CopyProgress::measured(*self.first.get_or_insert(done), done, total, self.began.elapsed(), true);
         let text = format!("{what}: {}", copied(&progress.unwrap_or_default()));
+        self.report(link, &text).map(|()| text)
+    }
+
+    /// Prints a line about the progress now and then.
+    pub(super) fn report(&mut self, link: &Link<'_>, text: &str) -> Result<(), LinkError> {
         if self.reported.elapsed() >= REPORT_INTERVAL {
             self.reported = Instant::now();
-            link.operator.message(&text)?;
+            link.operator.message(text)?;
         }
-        Ok(text)
+        Ok(())
     }
 }
 
@@ -246,18 +254,22 @@ impl Link<'_> {
         let turn = self.pair.read().await?;
         let closed =
             if self.settings().is_both_ways { None } else { Some(self.closed_state(turn.writer.other()).await?) };
-        Ok(StartingPoint { turn: turn.number, basis: self.basis().await?, history: self.history().await?, closed })
+        let (basis, history, clocks) = (self.basis().await?, self.history().await?, self.clocks().await?);
+        Ok(StartingPoint { turn: turn.number, basis, history, crashes: self.last_crashes().await?, closed, clocks })
     }
 
     /// Records the start of a comparison that found no difference. `None`: rows may differ.
     pub(super) async fn record_comparison(&self, start: Option<StartingPoint>) -> Result<(), LinkError> {
-        let Some(StartingPoint { turn, basis, history, closed }) = start else {
+        let Some(StartingPoint { turn, basis, history, crashes, closed, clocks }) = start else {
             self.settings.borrow_mut().compared = None;
             return self.patch(&json!({"compared": null})).await;
         };
+        if let Some(clocks) = clocks {
+            self.forget_blocked(clocks).await?;
+        }
         // A cut-over may have run beside the comparison, and has then recorded the closed side itself.
         let closed = if self.pair.read().await?.number == turn { closed } else { self.settings().closed };
-        self.save(|settings| (settings.history, settings.closed) = (Some(history), closed)).await?;
+        self.save(|it| (it.history, it.closed, it.known_crashes) = (Some(history), closed, crashes)).await?;
         // These two are written even if this command has read the same values, because another may have changed them.
         self.patch(&json!({"compared": basis, "is_in_doubt": false})).await?;
         let mut settings = self.settings.borrow_mut();
@@ -272,6 +284,11 @@ pub async fn run(link: &Link<'_>) -> Result<(LinkComparison, Exit), LinkError> {
     let (start, tables) = (link.starting_point().await?, link.both_tables().await?);
     let pairs = link.pairs(&tables, &publishers).await?;
     link.catch_up(&publishers).await?;
+    if let Some(clocks) = start.clocks
+        && let Err(error) = link.forget_versions(clocks).await
+    {
+        link.operator.warn(&format!("the old versions of rows stay until the next comparison: {error}"))?;
+    }
     let (mut meter, mut done, mut differences) = (WorkMeter::new(), 0, Vec::new());
     let total = pairs.iter().map(|(_, bytes)| bytes).sum();
     for (pair, bytes) in &pairs {

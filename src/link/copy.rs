@@ -45,6 +45,17 @@ pub struct CopyTerms<'a> {
     pub accept: &'a [Risk],
 }
 
+/// Which sides of a link accept writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LinkWriters {
+    /// One side at a time.
+    One,
+    /// Both; applications avoid conflicts.
+    Both,
+    /// Both; the later commit wins a conflict.
+    LastWins,
+}
+
 /// By table that the link does not carry yet: the side whose rows are copied.
 type NewTables = BTreeMap<String, LinkSide>;
 
@@ -109,6 +120,7 @@ impl Link<'_> {
         }
         if publishers.len() > 1 {
             obstacles.extend(self.sequence_obstacles().await?);
+            obstacles.extend(self.last_wins_obstacles().await?);
         }
         self.refuse("no table is added", obstacles).map(|()| found)
     }
@@ -120,7 +132,9 @@ impl Link<'_> {
         let new = self.new_tables(&tables, publishers).await?;
         if !new.is_empty() {
             self.record_comparison(None).await?;
+            tokio::try_join!(self.set_identities(Source), self.set_identities(Target))?;
         }
+        self.stop_deciding(|table| new.contains_key(&table.shown())).await?;
         for copies in [false, true] {
             for from in publishers.iter().copied() {
                 let gives = new.values().any(|giver| *giver == from);
@@ -168,6 +182,7 @@ impl Link<'_> {
         if is_both_ways {
             obstacles.extend(self.server_obstacles(Target).await?);
             obstacles.extend(self.survival_obstacles().await?);
+            obstacles.extend(self.last_wins_obstacles().await?);
             obstacles.extend(self.sequence_obstacles().await?);
             obstacles.extend(self.subscription_obstacles(Source, "writes rows that would not be carried").await?);
         }
@@ -179,14 +194,28 @@ impl Link<'_> {
             self.operator.result(&format!("  {text}"))?;
         }
         if is_both_ways {
+            for name in self.extension_tables(Source).await?.keys() {
+                self.operator
+                    .result(&format!("  later changes of the rows in {name}, which belongs to an extension"))?;
+            }
             self.warn_of_constraints(&tables).await?;
+            self.warn_of_keyless(&tables)?;
         }
+        self.tell_identities(Source).await?;
         if !roles.texts(RoleItem::Created).is_empty() {
             self.warn_of_open_databases().await?;
         }
         self.warn_of_restarts(Source).await?;
         let size = self.sizes(Source).await?.into_iter().filter(|it| tables.contains_key(&it.0)).map(|it| it.1).sum();
         Ok(format!("copy {} with {} from {}", counted(tables.len(), "table"), bytes(size), source.label()))
+    }
+
+    async fn tell_identities(&self, side: LinkSide) -> Result<(), LinkError> {
+        let statements = self.new_identities(side).await?;
+        if !statements.is_empty() {
+            self.operator.result(&format!("For tables without a primary key, it will run on {}:", self.label(side)))?;
+        }
+        statements.iter().try_for_each(|statement| self.operator.result(&format!("  {statement}")))
     }
 
     /// Copies the roles that have got rights on the source, and the passwords that have changed on the writer.
@@ -234,10 +263,16 @@ impl LinkCopy<'_> {
         }
         link.check_source().await?;
         link.on(Target).define_quietly(&link.secrets.statement()).await?;
-        let LinkSettings { context, is_fast, excluded, mut accepted, .. } = link.settings();
+        let LinkSettings { context, is_fast, is_last_wins, excluded, mut accepted, .. } = link.settings();
         accepted.retain(|risk| risk.lasts());
-        link.patch(&json!({"context": context, "is_fast": is_fast, "excluded": excluded, "accepted": accepted}))
-            .await?;
+        link.patch(&json!({
+            "context": context, "is_fast": is_fast, "is_last_wins": is_last_wins, "excluded": excluded, "accepted": accepted,
+        }))
+        .await?;
+        // The copy of a table may need these rows, as that of PostGIS's geographies does.
+        if publishers.len() == 1 {
+            link.carry_extension_rows(turn.writer.other(), turn.number).await?;
+        }
         let is_new = link.subscription(turn.writer).await?.is_none();
         if turn.phase == LinkPhase::Copying {
             link.start_stream(Source, true).await?;
@@ -292,6 +327,10 @@ impl LinkCopy<'_> {
     async fn finish(&self) -> Result<(), LinkError> {
         let (link, turn) = (self.link, self.link.pair.read().await?);
         let streaming = turn.then(LinkPhase::Streaming);
+        if turn.phase == LinkPhase::Copying {
+            link.build_indexes().await?;
+        }
+        link.carry_large_objects(turn.writer.other(), turn.number, None).await?;
         for from in link.publishers(&turn) {
             link.subscribe(from, false).await?;
             let (subscriber, tables) = (link.on(from.other()), link.tables(from.other()).await?);
@@ -315,6 +354,7 @@ impl LinkCopy<'_> {
             link.refuse(&format!("{} stays closed", link.label(Target)), obstacles)?;
             link.start_stream(Target, false).await?;
         }
+        link.decide_conflicts().await?;
         link.catch_up(&publishers).await?;
         futures::future::try_join_all(publishers.iter().map(|from| link.await_slot_copies(*from, false))).await?;
         if opens {
@@ -423,8 +463,9 @@ pub async fn create<'a>(
     target: &'a TargetCluster<'a>,
     dbname: &str,
     terms: &CopyTerms<'_>,
-    is_both_ways: bool,
+    writers: LinkWriters,
 ) -> Result<Exit, LinkError> {
+    let is_both_ways = writers != LinkWriters::One;
     let (phase, link) = match target.find(dbname).await? {
         Some(link) => (link.pair.read().await?.phase, link),
         None => (LinkPhase::Creating, new_link(target, dbname).await?),
@@ -434,6 +475,7 @@ pub async fn create<'a>(
         let error = LinkError::new(format!("link {dbname} exists, and has one direction"));
         return Err(error.next(format!("{}; then drop the copy, and create the link again", link.command("drop"))));
     }
+    link.settings.borrow_mut().is_last_wins |= writers == LinkWriters::LastWins;
     if has_schema && phase != LinkPhase::Copying {
         return refresh(link, terms, None).await;
     }
@@ -467,6 +509,7 @@ pub async fn refresh(mut link: Link<'_>, terms: &CopyTerms<'_>, is_fast: Option<
         }
     }
     let new = Vec::from_iter(link.new_tables(&link.both_tables().await?, &publishers).await?.into_keys());
+    link.tell_identities(publishers[0]).await?;
     let copy = if new.is_empty() { String::new() } else { format!(", and copy {}", some_of(&new)) };
     if !link.confirm(&format!("update the addresses, roles and settings of link {}{copy}", link.dbname)).await? {
         return Ok(Exit::Done);

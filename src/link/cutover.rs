@@ -7,6 +7,7 @@ use tokio::time::timeout;
 use super::database::LinkDatabase;
 use super::ends;
 use super::error::{LinkError, Look};
+use super::large_objects::ObjectsSeen;
 use super::obstacles::LinkObstacle;
 use super::ports::{Clients, Operator};
 use super::record::{self, FORCED_TURN, LinkSideRow, Reopening, Risk};
@@ -56,6 +57,8 @@ struct Switching<'a> {
     turn: LinkTurn,
     /// The writer's [`Link::catalog_version`] before the last check.
     checked: String,
+    /// The writer's large objects before the pause.
+    objects: Option<ObjectsSeen>,
     /// Why clients may not reach the new side: `--then` has failed, or a PgBouncer is still paused.
     then_failure: Option<String>,
     /// How long clients have waited, and the number of sequences.
@@ -110,8 +113,9 @@ impl Switching<'_> {
         link.warn_of_accepted(&obstacles)?;
         let note = (link.on(to).lock().await? == WriteLock::On)
             .then(|| format!("; {} is read-only unless you begin with BEGIN READ WRITE", link.label(to)));
+        let way_in = link.on(to).way_in().await?;
         link.refuse(REFUSED, obstacles).map_err(|error| {
-            let next = error.hint.clone().unwrap_or_default() + &note.unwrap_or_default();
+            let next = error.hint.clone().unwrap_or_default() + &note.unwrap_or_default() + way_in;
             error.next(next)
         })?;
         if link.operator.is_dry_run() {
@@ -140,6 +144,8 @@ impl Switching<'_> {
             link.create_slot(to).await?;
             link.await_slot_copies(to, true).await?;
         }
+        link.carry_extension_rows(to, self.turn.number).await?;
+        self.objects = link.carry_large_objects(to, self.turn.number, None).await?;
         link.catch_up(&[from]).await?;
         link.refresh_views(to, ViewRows::Kept).await?;
         // A missing right shows now, and the caches are warm when clients wait.
@@ -265,6 +271,8 @@ impl SwitchPorts for Switching<'_> {
     }
 
     async fn copy_sequences(&self, to: LinkSide, turn: &LinkTurn) -> Result<usize, LinkError> {
+        self.link.carry_extension_rows(to, turn.number).await?;
+        self.link.carry_large_objects(to, turn.number, self.objects.as_ref()).await?;
         self.link.copy_sequences(to, turn.number).await
     }
 
@@ -317,6 +325,7 @@ pub async fn run<'a>(
         to,
         turn: turn.clone(),
         checked: String::new(),
+        objects: None,
         clients,
         then_failure: None,
         switched: None,

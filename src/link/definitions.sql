@@ -27,7 +27,7 @@ WITH relations AS ($1), objects (class, id, part, owner, acl, definition) AS (
         UNION ALL SELECT tableoid, oid, 0, NULL, NULL, pg_get_ruledef(oid) FROM pg_rewrite
             WHERE rulename <> '_RETURN' AND ev_class IN (SELECT oid FROM relations)
         UNION ALL SELECT tableoid, oid, 0, NULL, NULL, concat_ws(' ', polcmd, polpermissive, polroles::regrole[], pg_get_expr(polqual, polrelid),
-               pg_get_expr(polwithcheck, polrelid)) FROM pg_policy WHERE polrelid IN (SELECT oid FROM relations)
+               pg_get_expr(polwithcheck, polrelid)) FROM pg_policy
         UNION ALL SELECT tableoid, oid, 0, defaclrole, defaclacl, '' FROM pg_default_acl
         UNION ALL SELECT tableoid, oid, 0, NULL, NULL, '' FROM pg_extension WHERE extname <> 'plpgsql'
         UNION ALL SELECT DISTINCT classid, objid, 0, NULL::oid, NULL::aclitem[], '' FROM pg_depend WHERE classid = ANY (
@@ -46,6 +46,11 @@ SELECT object, hashtextextended(whole COLLATE "C", 0) AS hash, hashtextextended(
         FROM relations, unnest(reloptions) it WHERE relkind = 'v'
     UNION ALL SELECT replace(format('the attribute LEAKPROOF of function %s', oid::regprocedure), '"', ''), '', NULL
         FROM pg_proc WHERE proleakproof AND oid IN (SELECT id FROM objects WHERE class = 'pg_proc'::regclass)
+    -- No dump has these changes of an extension's objects.
+    UNION ALL SELECT replace(format('the row security of table %s', oid::regclass), '"', ''), relforcerowsecurity::text, NULL
+        FROM pg_class WHERE relrowsecurity AND oid IN (SELECT objid FROM pg_depend WHERE classid = 'pg_class'::regclass AND deptype = 'e')
+    UNION ALL SELECT replace(format('the attribute SECURITY DEFINER of function %s', oid::regprocedure), '"', ''), '', NULL
+        FROM pg_proc WHERE prosecdef AND oid IN (SELECT objid FROM pg_depend WHERE classid = 'pg_proc'::regclass AND deptype = 'e')
     UNION ALL SELECT 'the database, with its settings,', concat(datdba::regrole, ARRAY(
         SELECT concat(setrole::regrole, replace(lower(setting), '"', '')) COLLATE "C" FROM pg_db_role_setting, unnest(setconfig) setting
         -- `other_role.sql` advises the first setting for one side, and `write_lock.rs` makes the second.

@@ -26,5 +26,5 @@ SELECT CASE WHEN word <> 'DATABASE' THEN word || ' ' || identity END AS object,
        coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC') AS grantee, is_option, is_granted,
        array_agg(privilege_type || coalesce(' (' || quote_ident(attname) || ')', '')) AS privileges
 FROM changes LEFT JOIN pg_attribute ON part > 0 AND (attrelid, attnum) = (id, part), pg_identify_object(class, id, 0)
-WHERE identity !~ '^(pgherd_link($|[.])|pg_temp|information_schema($|[.]))'
+WHERE identity !~ '^(pgherd_(link|conflicts)($|[.])|pg_temp|information_schema($|[.]))'
 GROUP BY 1, 2, 3, 4

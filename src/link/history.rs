@@ -1,17 +1,43 @@
-//! Notices that a side has gone back in time. A publisher sends each change once, so the link then goes on as if
-//! nothing were missing. It stays in doubt until a comparison holds.
+//! Notices that a side has gone back in time, by an order or by a failover after a crash. A publisher sends each change
+//! once, so the link then goes on as if nothing were missing. It stays in doubt until a comparison holds.
 
 use super::Link;
 use super::error::LinkError;
-use pgherd_cluster::link::LinkSide;
+use pgherd_cluster::link::{LinkPhase, LinkSide};
 use pgherd_cluster::upgrade::UpgradeRecord;
+use pgherd_cluster::{Cause, LeaderChange};
+use pgherd_operations::link::turns::TurnStore as _;
 
 /// The last entry of the timeline's history that a recovery to a target has written. A failover has no target.
 const LAST_RESTORE: &str = "SELECT line FROM regexp_split_to_table(encode(pg_read_binary_file(format('pg_wal/%s.history', \
       left(pg_walfile_name(pg_current_wal_lsn()), 8)), 0, 16000000, true), 'escape'), '\\n') WITH ORDINALITY lines (line, number) \
     WHERE line ~ '^[0-9]' AND line !~ 'no recovery target specified$' ORDER BY number DESC LIMIT 1";
 
+/// Whether the old leader's postmaster may have died before its other processes. A subscription then stops waiting for
+/// the standby, and still confirms its commit to the publisher. After a signal or with its host, it ends before that.
+fn is_crash(cause: Cause) -> bool {
+    match cause {
+        Cause::Server | Cause::Agent | Cause::Unknown => true,
+        Cause::Operator | Cause::Shutdown | Cause::Host | Cause::Lease | Cause::Dcs | Cause::Network => false,
+    }
+}
+
 impl Link<'_> {
+    async fn crashes(&self, side: LinkSide) -> Result<Vec<LeaderChange>, LinkError> {
+        let Some(end) = self.cluster(side) else { return Ok(Vec::new()) };
+        let operations = end.access.operations().await?;
+        Ok(operations.iter().filter_map(|it| it.leader_change.clone()).filter(|it| is_crash(it.cause)).collect())
+    }
+
+    /// By side, the time of the last failover after a crash, in milliseconds since the epoch; 0: there was none.
+    pub(super) async fn last_crashes(&self) -> Result<[i64; 2], LinkError> {
+        let mut times = [0; 2];
+        for side in LinkSide::BOTH {
+            times[side] = self.crashes(side).await?.iter().map(|change| change.at_ms).max().unwrap_or(0);
+        }
+        Ok(times)
+    }
+
     /// By side, a text that changes with a restore and with the way back of an upgrade. It is empty without these, and
     /// for a source without a superuser.
     pub(super) async fn history(&self) -> Result<[String; 2], LinkError> {
@@ -26,6 +52,19 @@ impl Link<'_> {
         Ok(found)
     }
 
+    /// Whether the target has gone back to before a cut-over after which the source has followed it. The source then
+    /// has later rows, but not the values of their sequences.
+    pub(super) async fn is_overtaken(&self) -> Result<bool, LinkError> {
+        let turn = self.pair.read().await?;
+        let is_before = turn.writer == LinkSide::Source && turn.phase != LinkPhase::CutOver;
+        if !is_before || self.settings().is_both_ways {
+            return Ok(false);
+        }
+        // A cut-over that another command runs may have gone on meanwhile.
+        let follows = self.subscription(LinkSide::Target).await?.is_some_and(|found| found.is_enabled);
+        Ok(follows && self.pair.read().await? == turn)
+    }
+
     /// Records that rows may differ, until a comparison holds.
     pub(super) async fn doubt(&self) -> Result<(), LinkError> {
         self.save(|settings| (settings.is_in_doubt, settings.compared) = (true, None)).await
@@ -38,10 +77,22 @@ impl Link<'_> {
         let is_back = |side: &LinkSide| {
             !now[*side].is_empty() && settings.history.as_ref().is_some_and(|known| known[*side] != now[*side])
         };
-        let cause = match LinkSide::BOTH.into_iter().find(is_back) {
-            Some(side) => format!("{} has gone back in time", self.label(side)),
-            None if settings.is_in_doubt => "a subscription was disabled, as it is after a restore".to_owned(),
-            None => return Ok(()),
+        let mut crashed = None;
+        for side in self.publishers(&self.pair.read().await?).into_iter().map(LinkSide::other) {
+            let may_lack = |it: &LeaderChange| {
+                it.at_ms > settings.known_crashes[side] && it.left_bytes != Some(0) && it.left_commits != Some(0)
+            };
+            crashed = crashed.or(self.crashes(side).await?.iter().any(may_lack).then_some(side));
+        }
+        let cause = match (LinkSide::BOTH.into_iter().find(is_back), crashed) {
+            (Some(side), _) => format!("{} has gone back in time", self.label(side)),
+            (None, Some(side)) => {
+                format!("{} has failed over after a crash, and may lack the last rows before it", self.label(side))
+            }
+            (None, None) if settings.is_in_doubt => {
+                "a subscription was disabled, as it is after a restore, or a trigger of the link".to_owned()
+            }
+            (None, None) => return Ok(()),
         };
         self.doubt().await?;
         let error = LinkError::new(format!("the sides of link {} may have different rows", self.dbname));

@@ -1,10 +1,14 @@
 -- What a link does not carry, one sentence each. $1: relations.sql. $2: the OIDs of the published tables.
+-- $3: those of the extensions' tables whose rows are copied. $4: whether large objects are.
 WITH relations AS ($1), lost_rows (text) AS (
     SELECT format(CASE relpersistence WHEN 'u' THEN 'the rows of the unlogged table %s' ELSE 'the rows of the excluded table %s' END, oid::regclass)
         FROM relations WHERE relkind = 'r' AND oid <> ALL ($2)
     UNION SELECT format('the rows that foreign key %I of %s refers to', conname, conrelid::regclass)
         FROM pg_constraint JOIN relations r ON r.oid = confrelid WHERE conrelid = ANY ($2) AND relkind = 'r' AND confrelid <> ALL ($2)
     UNION SELECT format('your rows in table %s of extension %I', relation::regclass, extname) FROM pg_extension, unnest(extconfig) relation
+        JOIN pg_class c ON c.oid = relation WHERE relkind = 'r' AND relation <> ALL ($3)
+    UNION SELECT format('large objects (%s)', count(*)) FROM pg_largeobject_metadata WHERE NOT $4 HAVING count(*) > 0
+    UNION SELECT 'the rows in schema pgherd_conflicts' WHERE to_regnamespace('pgherd_conflicts') IS NOT NULL
 ), other_things (text) AS (
     SELECT format('the rows of materialized view %s; a cut-over refreshes it', oid::regclass)
         FROM relations WHERE relkind = 'm' AND relispopulated
@@ -13,7 +17,6 @@ WITH relations AS ($1), lost_rows (text) AS (
     UNION SELECT format('the invalid index %s', oid::regclass) FROM relations JOIN pg_index ON indexrelid = oid
         WHERE relkind = 'i' AND NOT (indisvalid AND indisready)
     UNION SELECT format('tablespace %I; its objects go to the default one', spcname) FROM relations JOIN pg_tablespace t ON t.oid = reltablespace
-    UNION SELECT format('large objects (%s)', count(*)) FROM pg_largeobject_metadata HAVING count(*) > 0
     UNION SELECT format('publication %I', pubname) FROM pg_publication
     UNION SELECT format('subscription %I', subname) FROM pg_subscription JOIN pg_database d ON d.oid = subdbid WHERE datname = current_database()
     UNION SELECT format('replication slot %s', slot_name) FROM pg_replication_slots WHERE database = current_database()

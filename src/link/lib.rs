@@ -29,8 +29,12 @@ pub mod cutover;
 mod database;
 pub mod ends;
 mod error;
+mod extensions;
 mod grants;
 mod history;
+mod indexes;
+mod large_objects;
+mod last_wins;
 mod obstacles;
 mod pgoutput;
 pub mod ports;
@@ -99,7 +103,11 @@ impl<'a> TargetCluster<'a> {
         let Some(side) = side else { return Ok(None) };
         if !side.is_target {
             let error = LinkError::new(format!("database {dbname} is the source of a link to {}", side.cluster));
-            return Err(error.next(format!("give the commands for it to cluster {}", side.cluster)));
+            return Err(error.next(format!(
+                "give the commands for it to cluster {}. If it is only a restored dump of the source, run in it: \
+                 DROP SCHEMA pgherd_link CASCADE",
+                side.cluster
+            )));
         }
         let mut settings: LinkSettings = target.value("SELECT settings FROM pgherd_link.state").await?;
         let mut secrets = LinkSecrets::read(&target).await?;
@@ -244,7 +252,11 @@ impl<'a> Link<'a> {
     /// Fails unless the source answers, and belongs to this link.
     async fn check_source(&self) -> Result<LinkSideRow, LinkError> {
         let (why, first) = match self.source_record().await?.filter(|side| side.id == self.pair.id && !side.is_target) {
-            Some(side) if side.turn != FORCED_TURN => return Ok(side),
+            Some(side) if side.turn != FORCED_TURN && !self.is_overtaken().await? => return Ok(side),
+            Some(side) if side.turn != FORCED_TURN => (
+                "has rows from after a cut-over that a restore has undone in the cluster",
+                "end the link, which also corrects the sequences; then open the side that you keep",
+            ),
             Some(_) => (
                 "was opened by force, so the sides may have different rows",
                 "decide which side applications use; then",

@@ -108,7 +108,7 @@ impl Link<'_> {
     }
 
     /// The connection for questions about a whole server. The target's database may not exist yet.
-    fn server(&self, side: LinkSide) -> &LinkDatabase {
+    pub(super) fn server(&self, side: LinkSide) -> &LinkDatabase {
         [self.on(Source), &self.target.server][side]
     }
 
@@ -185,7 +185,10 @@ impl Link<'_> {
     ) -> Result<Vec<LinkObstacle>, LinkError> {
         let (publisher, subscriber) = (self.on(from), self.server(from.other()));
         let exempt = text_array(subscriber.texts(&format!("{SUPERUSERS} OR rolbypassrls")).await?);
-        let values = [&relations(), &oids(tables.values()), &escape_literal(&self.object), &exempt];
+        let (identities, is_both_ways) =
+            (self.identity_query(tables.values()), self.settings().is_both_ways.to_string());
+        let values =
+            [&relations(), &oids(tables.values()), &escape_literal(&self.object), &exempt, &identities, &is_both_ways];
         let query = filled(include_str!("obstacles.sql"), &values.map(String::as_str));
         let mut found: Vec<LinkObstacle> = publisher.rows(&query).await?;
         found.extend(self.code_obstacles(from, (from, tables)).await?);
@@ -258,6 +261,8 @@ impl Link<'_> {
         if let Some(table) = forced.filter(|_| self.settings().is_both_ways) {
             let text = "forces row security, so a superuser would apply all changes, and run what owners add later";
             let obstacle = LinkObstacle::new(text, "let only one side write").unless_accepted(Risk::Code);
+            // The link's own triggers would put each table on the list.
+            found.retain(|_| !self.settings().is_last_wins);
             found.push(LinkObstacle { relation: Some(table.oid), ..obstacle });
         }
         Ok(found)
@@ -325,7 +330,9 @@ impl Link<'_> {
 
     /// What a side has, and the other will not get.
     pub(super) async fn left_out(&self, side: LinkSide, tables: &LinkTables) -> Result<Vec<LeftOut>, LinkError> {
-        self.on(side).rows(&filled(include_str!("left_out.sql"), &[&relations(), &oids(tables.values())])).await
+        let copied = oids(self.extension_tables(side).await?.values().map(|it| &it.table));
+        let values = [&relations(), &oids(tables.values()), &copied, &self.carries_large_objects().to_string()];
+        self.on(side).rows(&filled(include_str!("left_out.sql"), &values.map(String::as_str))).await
     }
 
     /// Before a cut-over, names the rows that stay behind. Some may be newer than the link.

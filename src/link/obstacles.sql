@@ -1,5 +1,5 @@
 -- What keeps a database from being published. $1: relations.sql. $2: the OIDs of the tables. $3: the name of the slot.
--- $4: the roles that pass row security on the subscriber.
+-- $4: the roles that pass row security on the subscriber. $5: identities.sql. $6: whether both sides write.
 WITH RECURSIVE relations AS ($1), tables AS (SELECT * FROM relations WHERE oid = ANY ($2)),
 keys AS (
     SELECT t.oid, (indkey::int2[])[0:indnkeyatts - 1] AS key FROM tables t JOIN pg_index ON indrelid = t.oid
@@ -18,13 +18,8 @@ keys AS (
     WHERE datname = current_database() AND (setrole = 0 OR rolname = ANY ($4))
 ), of_tables (relation, text, next) AS (
     SELECT oid, 'has no key, so publishing it would make its updates fail',
-           format('add a primary key that is not deferrable; or ALTER TABLE %s REPLICA IDENTITY %s', oid::regclass, coalesce((
-               SELECT 'USING INDEX ' || quote_ident(i.relname) FROM pg_index JOIN pg_class i ON i.oid = indexrelid
-               WHERE indrelid = tables.oid AND indisunique AND indimmediate AND indisvalid AND indpred IS NULL AND indexprs IS NULL
-               AND NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = indrelid AND attnum = ANY ((indkey::int2[])[0:indnkeyatts - 1])
-                               AND (NOT attnotnull OR attgenerated <> ''))
-               ORDER BY indnkeyatts, i.relname LIMIT 1), 'FULL'))
-        FROM tables WHERE relreplident <> 'f' AND oid NOT IN (SELECT oid FROM keys)
+           'add a primary key that is not deferrable; or ' || coalesce(statement, format('ALTER TABLE %s REPLICA IDENTITY FULL', oid::regclass))
+        FROM tables LEFT JOIN ($5) identities ON relation = oid::int8 WHERE relreplident <> 'f' AND oid NOT IN (SELECT oid FROM keys) AND is_free IS NOT TRUE
     UNION ALL SELECT relation, format('has no key, and values of the type %s in its column %I cannot be compared', type::regtype, attname),
            'add a primary key'
         FROM compared JOIN pg_type y ON y.oid = type WHERE typtype = 'b' AND NOT (typelem <> 0 AND typlen = -1) AND NOT EXISTS (
@@ -69,11 +64,14 @@ UNION ALL SELECT text, next, NULL, NULL FROM (
     UNION SELECT format('with %s, the copy would garble all characters beyond ASCII', setting), reset FROM carried
         WHERE encoding <> 0 AND pg_char_to_encoding(substring(setting FROM '^client_encoding=(.*)')::name) NOT IN (0, encoding)
 ) rights (text, next)
-UNION ALL SELECT format('a link carries no large objects, and the database has %s', count(*)),
-       'store them as bytea, or copy them yourself', NULL, 'large-objects' FROM pg_largeobject_metadata HAVING count(*) > 0
+UNION ALL SELECT format('with writes on both sides, a link carries no large objects, and the database has %s', count(*)),
+       'store them as bytea', NULL, 'large-objects' FROM pg_largeobject_metadata WHERE $6 HAVING count(*) > 0
+UNION ALL SELECT format('role %I may not read the large objects of %I', current_user, rolname),
+       CASE WHEN rolsuper THEN 'give them an owner who is no superuser' ELSE format('GRANT %I TO %I', rolname, current_user) END, NULL, 'large-objects'
+    FROM pg_roles WHERE NOT $6 AND NOT pg_has_role(oid, 'USAGE') AND oid IN (SELECT lomowner FROM pg_largeobject_metadata)
 UNION ALL SELECT format('publication %I has all tables, so its subscribers would stop at those in the schema pgherd_link', pubname),
        'let it list its tables', NULL, 'publications' FROM pg_publication WHERE puballtables
 UNION ALL SELECT format('has the trigger %I, which would also fire for each row that arrives', tgname),
        format('ALTER TABLE %s %s TRIGGER %I', tgrelid::regclass, CASE tgenabled WHEN 'A' THEN 'ENABLE' ELSE 'DISABLE' END, tgname), tgrelid::int8, 'triggers'
-    FROM pg_trigger WHERE tgrelid = ANY ($2) AND tgenabled IN ('A', 'R')
+    FROM pg_trigger WHERE tgrelid = ANY ($2) AND tgenabled IN ('A', 'R') AND tgname !~ '^pgherd_link'
 ORDER BY 3, 1

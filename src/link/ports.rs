@@ -13,7 +13,7 @@ use super::record::Reopening;
 use pgherd_answers::exit::Exit;
 use pgherd_answers::view::ServerReports;
 use pgherd_cluster::operations::order::Order;
-use pgherd_cluster::{ClusterView, Version};
+use pgherd_cluster::{ClusterView, Operations, Version};
 use pgherd_operations::record::RunRecord;
 use pgherd_operations::runner::RunEnd;
 use pgherd_postgres::client::libpq::{Keywords, PgEnvironment};
@@ -98,6 +98,9 @@ pub trait ClusterAccess {
 
     /// Reads the cluster's keys.
     async fn view(&self) -> Result<ClusterView, LinkError>;
+
+    /// Reads the cluster's last operations and changes of its leader.
+    async fn operations(&self) -> Result<Operations, LinkError>;
 
     /// Asks the members about their servers.
     async fn reports(&self, view: &ClusterView) -> Result<ServerReports, LinkError>;

@@ -76,6 +76,8 @@ pub(super) struct LinkSettings {
     /// The context that names the source's cluster; `None`: [`LinkSecrets::source`] has its address.
     pub(super) context: Option<String>,
     pub(super) is_both_ways: bool,
+    /// Triggers decide the conflicts between the two writers.
+    pub(super) is_last_wins: bool,
     /// The subscriptions wait for no standby.
     pub(super) is_fast: bool,
     /// The last cut-over has left no subscription.
@@ -90,10 +92,16 @@ pub(super) struct LinkSettings {
     pub(super) known_differences: BTreeSet<String>,
     /// The roles that are copies of each other, each with a mark of the last password that both sides had.
     pub(super) copied_roles: BTreeMap<String, String>,
+    /// The following side's large objects are a copy, so the link may replace them.
+    pub(super) has_copied_objects: bool,
+    /// The tables of extensions for whose rows that holds.
+    pub(super) copied_extension_tables: BTreeSet<String>,
     /// The closed side as the last cut-over or comparison has left it.
     pub(super) closed: Option<ClosedState>,
     /// [`Link::history`](super::Link::history) at the creation, or at the last comparison that held.
     pub(super) history: Option<[String; 2]>,
+    /// [`Link::last_crashes`](super::Link::last_crashes) at that time.
+    pub(super) known_crashes: [i64; 2],
     /// A side may have gone back in time since. The agents read this.
     pub(super) is_in_doubt: bool,
 }

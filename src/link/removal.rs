@@ -9,6 +9,9 @@ use pgherd_cluster::link::LinkSide::{self, Source, Target};
 use pgherd_cluster::link::{LinkPhase, LinkTurn};
 use pgherd_operations::link::turns::TurnStore as _;
 
+/// What [`sequences::pass_columns`] has done.
+const PASSED: &str = "Sequences that a column uses continue after its highest value";
+
 impl Link<'_> {
     /// The statements that remove the link with this `name` from its source.
     pub(super) fn by_hand(&self, name: &str) -> String {
@@ -65,8 +68,8 @@ impl Link<'_> {
         Err(error.next(format!("a superuser may have written there. See them with: {}", self.command("compare"))))
     }
 
-    /// Drops the schema of a side. Returns how to open it, if it is closed.
-    async fn remove_side(&self, side: LinkSide) -> Result<Option<String>, LinkError> {
+    /// Drops the schema of a side. Returns what stays there, and how to open the side if it is closed.
+    async fn remove_side(&self, side: LinkSide) -> Result<Vec<String>, LinkError> {
         let (database, name) = (self.on(side), &self.object);
         let closed = LinkSideRow::read(database).await?.filter(|found| !found.is_open);
         if database.facts().await?.is_superuser {
@@ -78,7 +81,11 @@ impl Link<'_> {
         database.define(&format!("{secrets} DROP SCHEMA pgherd_link CASCADE")).await?;
         let (label, lock) = (database.label(), database.lock().await?);
         let open = |limit| lock.opening(&database.address.dbname, limit);
-        Ok(closed.map(|it| format!("{label} keeps the database, closed. To open it: {}", open(it.open_limit))))
+        let mut notes = if self.settings().is_last_wins { database.leave_kept_rows().await? } else { Vec::new() };
+        notes.extend(
+            closed.map(|it| format!("{label} keeps the database, closed. To open it: {}", open(it.open_limit))),
+        );
+        Ok(notes)
     }
 }
 
@@ -101,6 +108,12 @@ pub async fn run(link: &Link<'_>, is_forced: bool) -> Result<Exit, LinkError> {
     operator.record_change(&link.target.end.view).await?;
     let mut notes = Vec::new();
     if let Ok(Some(side)) = &found {
+        if link.is_overtaken().await? {
+            for database in &link.pair.sides {
+                sequences::pass_columns(database).await?;
+            }
+            notes.push(format!("{PASSED}, on both sides; set all others yourself."));
+        }
         link.remove_stream(Source).await?;
         link.remove_stream(Target).await?;
         notes.extend(link.remove_side(Source).await?);
@@ -116,16 +129,18 @@ pub async fn run(link: &Link<'_>, is_forced: bool) -> Result<Exit, LinkError> {
     if is_orphan {
         sequences::pass_columns(link.on(Target)).await?;
     }
+    if turn.phase == LinkPhase::Copying && !link.deferred_indexes().await?.is_empty() {
+        notes.push(format!("Some indexes on {} are invalid until REINDEX DATABASE.", link.label(Target)));
+    }
     match turn.phase == LinkPhase::Creating {
         true => link.drop_database().await?,
         false => notes.extend(link.remove_side(Target).await?),
     }
-    if matches!(found, Ok(Some(_))) && notes.is_empty() {
+    if matches!(found, Ok(Some(_))) && (notes.is_empty() || publishers.len() > 1) {
         notes.push("Both sides are open, and exchange no changes.".to_owned());
     }
     if is_orphan {
-        let (target, values) = (link.label(Target), "Sequences that a column uses continue after its highest value");
-        notes.push(format!("{target} may lack the last changes. {values}; set all others yourself."));
+        notes.push(format!("{} may lack the last changes. {PASSED}; set all others yourself.", link.label(Target)));
     } else if turn.writer == Source && publishers.len() == 1 {
         let rows = if is_unused { "some rows, and " } else { "" };
         notes.push(format!("The copy on {} lacks {rows}the present values of the sequences.", link.label(Target)));
@@ -136,7 +151,12 @@ pub async fn run(link: &Link<'_>, is_forced: bool) -> Result<Exit, LinkError> {
     operator.result(&format!("Link {} is dropped.", link.dbname))?;
     notes.iter().try_for_each(|note| operator.result(note))?;
     let (Err(error), false) = (found, link.is_copy) else { return Ok(Exit::Done) };
-    let name = &link.object;
+    Err(left_on_source(link, &publishers, error))
+}
+
+/// The error for a source that did not answer, with the statements that remove its part.
+fn left_on_source(link: &Link<'_>, publishers: &[LinkSide], error: LinkError) -> LinkError {
+    let (name, source) = (&link.object, link.label(Source));
     let subscription = publishers.contains(&Target).then(|| {
         format!("ALTER SUBSCRIPTION {name} DISABLE; ALTER SUBSCRIPTION {name} SET (slot_name = NONE); DROP SUBSCRIPTION {name}; ")
     });
@@ -148,9 +168,5 @@ pub async fn run(link: &Link<'_>, is_forced: bool) -> Result<Exit, LinkError> {
         }
     };
     let left = LinkError::new(format!("{source} still has its part, which may keep WAL")).because(error);
-    Err(left.with_exit(Exit::Partly).next(format!(
-        "{place}: {}{}",
-        subscription.unwrap_or_default(),
-        link.by_hand(name)
-    )))
+    left.with_exit(Exit::Partly).next(format!("{place}: {}{}", subscription.unwrap_or_default(), link.by_hand(name)))
 }

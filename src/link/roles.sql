@@ -8,15 +8,17 @@ WITH new AS (
 ), db AS (
     SELECT * FROM pg_database WHERE datname = current_database()
 ), memberships AS (
-    SELECT DISTINCT format('GRANT %s TO %s', roleid::regrole, member::regrole)
-           || CASE WHEN to_jsonb(m) ? 'set_option' THEN format(' WITH ADMIN %s, INHERIT %s, SET %s', admin_option::text,
-                   to_jsonb(m)->>'inherit_option', to_jsonb(m)->>'set_option')
-              WHEN admin_option THEN ' WITH ADMIN OPTION' ELSE '' END AS statement,
+    -- From version 16 on, each grantor has a row of its own, and their options add up.
+    SELECT format('GRANT %s TO %s', roleid::regrole, member::regrole)
+           || CASE WHEN bool_or(to_jsonb(m) ? 'set_option') THEN format(' WITH ADMIN %s, INHERIT %s, SET %s', bool_or(admin_option)::text,
+                   bool_or((to_jsonb(m)->>'inherit_option')::bool)::text, bool_or((to_jsonb(m)->>'set_option')::bool)::text)
+              WHEN bool_or(admin_option) THEN ' WITH ADMIN OPTION' ELSE '' END AS statement,
            pg_get_userbyid(roleid) = ANY ($2) AS is_special,
            roleid IN (SELECT oid FROM new) OR pg_get_userbyid(roleid) = ANY ($9) AS is_safe
     FROM pg_auth_members m WHERE (roleid IN (SELECT oid FROM new) OR member IN (SELECT oid FROM new))
     AND pg_get_userbyid(member) !~ '^(pg|pgherd)_'
     AND ARRAY[roleid, member] <@ ARRAY(SELECT oid FROM new UNION SELECT oid FROM pg_roles WHERE rolname = ANY ($1))
+    GROUP BY roleid, member
 ), settings AS (
     SELECT setdatabase <> 0 AS is_of_database, name, subject, lower(name) = ANY ($4) OR name ~ '[.]' AND lower(name) <> ALL ($5) AS is_safe,
            format('ALTER %s SET %I = %s', subject, name, CASE WHEN name NOT IN ('search_path', 'temp_tablespaces', 'local_preload_libraries')

@@ -34,10 +34,6 @@ fn element((index, column): (usize, &LinkColumn)) -> String {
 
 /// Expressions for a row of the table, which has the alias `t`.
 impl LinkTable {
-    fn has_key(&self) -> bool {
-        self.key_columns().next().is_some()
-    }
-
     /// For `FROM`.
     pub(super) fn aliased(&self) -> String {
         format!("ONLY {} t", self.sql())
@@ -152,8 +148,11 @@ impl LinkDatabase {
 
     /// Runs a statement that returns text as the table's owner, in the open transaction of a superuser. A refresh is a
     /// security-restricted operation, which can leave no trigger or cursor for the commit to run. The owner cannot
-    /// name the view, because it may not use the schema.
-    async fn write(&self, table: &LinkTable, statement: &str) -> Result<Vec<String>, LinkError> {
+    /// name the view, because it may not use the schema. Another role than a superuser runs the statement itself.
+    pub(super) async fn write(&self, table: &LinkTable, statement: &str) -> Result<Vec<String>, LinkError> {
+        if !self.facts().await?.is_superuser {
+            return self.slowly(statement).await;
+        }
         let view = "MATERIALIZED VIEW pgherd_link_repair.written";
         let (creation, owner, removal) = match StandIn::of(table) {
             Some(StandIn { name, creation }) => (creation, name.clone(), format!("DROP ROLE {name}")),

@@ -144,6 +144,7 @@ impl Link<'_> {
     /// Creates the closed database with its schema. A failure leaves only the roles.
     pub(super) async fn create_database(&self) -> Result<(), LinkError> {
         self.drop_database().await?;
+        self.set_identities(Source).await?;
         let create: String = self.on(Source).value(&filled(CREATE_DATABASE, &[&escape_literal(&self.dbname)])).await?;
         self.target.server.run(&format!("{create} CONNECTION LIMIT 0")).await.map_err(|error| {
             error.next("the database needs the source's locale: install that on all members, and restart them")
@@ -181,8 +182,10 @@ impl Link<'_> {
         self.refuse("there is no link", missing.iter().map(obstacle).collect())?;
         missing.iter().try_for_each(|text| self.operator.warn(text))?;
         let known = BTreeSet::from_iter(differences(&[original, copy], [""; 2]).into_keys());
+        self.defer_indexes().await?;
         let history = Some(self.history().await?);
-        self.save(|settings| (settings.known_differences, settings.history) = (known, history)).await
+        let crashes = self.last_crashes().await?;
+        self.save(|it| (it.known_differences, it.history, it.known_crashes) = (known, history, crashes)).await
     }
 
     /// Returns the statements that have failed.

@@ -114,8 +114,11 @@ impl Link<'_> {
             if let Some(new) = table.columns.iter().find(|it| other.columns.iter().all(|own| own.name != it.name)) {
                 let add = format!("ALTER TABLE {} ADD {} {}", table.sql(), escape_identifier(&new.name), new.type_name);
                 let add = self.on(from.other()).lock().await?.passed_by(&add);
-                let error = LinkError::new(format!("{subscriber} lacks column {} of table {name}", new.name));
-                return Err(error.next(format!("change the table there in the same way, such as: {add}")));
+                let way_in = self.on(from.other()).way_in().await?;
+                let error = LinkError::new(format!("{subscriber} lacks column {} of table {name}{way_in}", new.name));
+                return Err(error.next(format!(
+                    "change the table there in the same way and with the same default, such as: {add}"
+                )));
             }
         }
         // The search needs a free slot. Without one, the cause stays unknown.
@@ -247,7 +250,9 @@ impl Link<'_> {
     }
 
     async fn examine(&self, turn: &LinkTurn, entry: &mut LinkEntry) -> Result<(), LinkError> {
-        self.unfinished(turn).map_or(Ok(()), Err)?;
+        if !self.is_overtaken().await.unwrap_or(false) {
+            self.unfinished(turn).map_or(Ok(()), Err)?;
+        }
         self.check_source().await?;
         entry.problems.extend(self.check_limits(turn).await.err().iter().map(remark));
         entry.problems.extend(self.check_closed(turn).await.err().iter().map(remark));
@@ -259,6 +264,7 @@ impl Link<'_> {
             return Ok(());
         }
         Box::pin(self.examine_streams(&publishers, entry)).await?;
+        Box::pin(self.examine_conflicts(entry)).await?;
         if !self.secrets.kept.is_empty() {
             entry
                 .problems
@@ -300,6 +306,7 @@ impl Link<'_> {
             name: self.label(side).to_owned(),
             is_writer: side == turn.writer || self.publishers(&turn).contains(&side),
             survives_failover: None,
+            conflicts: None,
         };
         let mut entry = LinkEntry {
             link: self.dbname.clone(),

@@ -1,5 +1,6 @@
 //! One direction of a link: the publication and the slot on one side, and the subscription on the other.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use postgres_protocol::escape::{escape_identifier, escape_literal};
@@ -112,12 +113,24 @@ impl Link<'_> {
         self.on(side).has(&format!("SELECT FROM pg_roles WHERE rolname = '{}'", self.object)).await
     }
 
-    /// Publishes exactly these tables. In a cluster, a role of the link may read them, so that the other side never has
-    /// a superuser's password.
+    /// Publishes exactly these tables, with the filters that they have. In a cluster, a role of the link may read them,
+    /// so that the other side never has a superuser's password.
     pub(super) async fn publish(&self, from: LinkSide, tables: &[&LinkTable]) -> Result<(), LinkError> {
         let (publisher, name) = (self.on(from), &self.object);
-        let names = Vec::from_iter(tables.iter().map(|table| table.sql()).chain(["pgherd_link.marks".to_owned()]));
-        let only = listed(names.iter().map(|name| format!("ONLY {name}")));
+        let mut names = Vec::from_iter(tables.iter().map(|table| table.sql()).chain(["pgherd_link.marks".to_owned()]));
+        self.set_identities(from).await?;
+        let mut filtered = Vec::new();
+        if self.settings().is_last_wins {
+            names.extend(publisher.tables_of_senders("changes").await?.iter().map(LinkTable::sql));
+            let query = format!(
+                "ARRAY(SELECT prrelid::int8 FROM pg_publication_rel JOIN pg_publication p ON p.oid = prpubid \
+                 WHERE pubname = '{name}' AND prqual IS NOT NULL)"
+            );
+            let oids: BTreeSet<u32> = publisher.value(&query).await?;
+            filtered.extend(tables.iter().map(|table| oids.contains(&table.oid)));
+        }
+        let filter = |index| if filtered.get(index) == Some(&true) { " WHERE (false)" } else { "" };
+        let only = listed(names.iter().enumerate().map(|(index, name)| format!("ONLY {name}{}", filter(index))));
         let (verb, word) = if self.has_publication(from).await? { ("ALTER", "SET") } else { ("CREATE", "FOR") };
         publisher.define(&format!("{verb} PUBLICATION {name} {word} TABLE {only}")).await?;
         if self.cluster(from).is_none() {
@@ -265,11 +278,21 @@ impl Link<'_> {
         if let Some(cluster) = self.cluster(from) {
             cluster.configure(&format!("/slots/{name}"), true, json!({"slots": {name: null}})).await?;
             if self.has_role(from).await? {
-                publisher.run(&format!("DROP OWNED BY {name}; DROP ROLE {name}")).await?;
+                self.drop_role(from).await?;
             }
         }
         self.drop_slots(from, &format!("^{name}$")).await?;
         publisher.define(&format!("DROP PUBLICATION IF EXISTS {name}")).await
+    }
+
+    /// A restored dump has the role's permissions in another database. The role then stays, without any power.
+    async fn drop_role(&self, side: LinkSide) -> Result<(), LinkError> {
+        let (database, name) = (self.on(side), &self.object);
+        let disarm = format!("ALTER ROLE {name} NOLOGIN NOREPLICATION NOBYPASSRLS PASSWORD NULL");
+        database.run(&format!("DROP OWNED BY {name}; {disarm}")).await?;
+        let Err(error) = database.run(&format!("DROP ROLE {name}")).await else { return Ok(()) };
+        let (label, cause) = (database.label(), error.causes.join(": "));
+        self.operator.warn(&format!("{label} keeps the role {name}, which cannot log in any more: {cause}"))
     }
 
     /// Drops the slots whose names match a regular expression, and sees them gone.

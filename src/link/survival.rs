@@ -111,9 +111,7 @@ impl Link<'_> {
             return Ok(());
         }
         let label = self.label(from);
-        self.operator.warn(&format!(
-            "the standbys of {label} will restart to get the slot; for some seconds, none is synchronous"
-        ))
+        self.operator.warn(&format!("the standbys of {label} will restart to get the slot, one after the other"))
     }
 
     /// Writes on both sides need two clusters that survive a failover.

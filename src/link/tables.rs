@@ -73,6 +73,10 @@ impl LinkTable {
         self.columns.iter().filter(|column| column.is_key)
     }
 
+    pub(super) fn has_key(&self) -> bool {
+        self.key_columns().next().is_some()
+    }
+
     /// Whether the rows of both can be compared.
     pub(super) fn is_like(&self, other: &Self) -> bool {
         self.columns.iter().map(|it| (&it.name, it.is_key)).eq(other.columns.iter().map(|it| (&it.name, it.is_key)))
@@ -86,21 +90,28 @@ pub(super) fn oids<'t>(tables: impl IntoIterator<Item = &'t LinkTable>) -> Strin
 
 /// `object`: the name of the link's publication.
 pub(super) async fn all(database: &LinkDatabase, object: &str) -> Result<Vec<LinkTable>, LinkError> {
-    database.rows(&filled(include_str!("tables.sql"), &[&relations(), &escape_literal(object)])).await
+    among(database, &relations(), object).await
+}
+
+/// Like [`all`], for the rows of `pg_class` that a query returns.
+pub(super) async fn among(database: &LinkDatabase, query: &str, object: &str) -> Result<Vec<LinkTable>, LinkError> {
+    database.rows(&filled(include_str!("tables.sql"), &[query, &escape_literal(object)])).await
 }
 
 impl Link<'_> {
-    /// A text that changes with a new table, column or sequence, with the first large object, and with the rights of
-    /// roles. It is quickly read.
+    /// A text that changes with a new table, column or sequence, and with the rights of roles. It is quickly read.
     pub(super) async fn catalog_version(&self, side: LinkSide) -> Result<String, LinkError> {
         self.on(side).value(&filled(include_str!("catalog_version.sql"), &[self.on(side).role_table().await?])).await
     }
 
+    pub(super) fn is_excluded(&self, table: &LinkTable) -> bool {
+        self.settings.borrow().excluded.iter().any(|text| table.is_named(text))
+    }
+
     /// The tables of a side that are not excluded.
     pub(super) async fn tables(&self, side: LinkSide) -> Result<LinkTables, LinkError> {
-        let excluded = self.settings().excluded;
         let tables = all(self.on(side), &self.object).await?.into_iter();
-        Ok(tables.filter(|it| !excluded.iter().any(|text| it.is_named(text))).map(|it| (it.shown(), it)).collect())
+        Ok(tables.filter(|it| !self.is_excluded(it)).map(|it| (it.shown(), it)).collect())
     }
 
     pub(super) async fn both_tables(&self) -> Result<[LinkTables; 2], LinkError> {
@@ -111,7 +122,8 @@ impl Link<'_> {
     pub(super) async fn check_names(&self, sides: &[LinkSide], texts: &[String]) -> Result<(), LinkError> {
         let mut unknown = BTreeSet::from_iter(texts);
         for side in sides {
-            let tables = all(self.on(*side), &self.object).await?;
+            let mut tables = all(self.on(*side), &self.object).await?;
+            tables.extend(self.on(*side).extension_tables().await?.into_values().map(|it| it.table));
             unknown.retain(|text| !tables.iter().any(|table| table.is_named(text)));
         }
         let Some(text) = unknown.first() else { return Ok(()) };

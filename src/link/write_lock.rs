@@ -4,6 +4,7 @@ use postgres_protocol::escape::escape_identifier;
 
 use super::database::LinkDatabase;
 use super::error::LinkError;
+use super::record::LIMIT;
 
 /// Whether the link has made the database read-only. The spelling of the value tells the link's setting from a user's.
 const IS_LOCKED: &str = "EXISTS (SELECT FROM pg_db_role_setting JOIN pg_database d ON d.oid = setdatabase \
@@ -51,6 +52,16 @@ impl WriteLock {
 }
 
 impl LinkDatabase {
+    /// The end of an advice with statements for this side: how its role gets into the closed database.
+    pub(super) async fn way_in(&self) -> Result<&'static str, LinkError> {
+        let is_barred = !self.facts().await?.is_superuser && self.value(&format!("{LIMIT} = 0")).await?;
+        Ok(if is_barred {
+            "; to log in to the closed database, add replication=database to the connection string"
+        } else {
+            ""
+        })
+    }
+
     pub(super) async fn lock(&self) -> Result<WriteLock, LinkError> {
         Ok(if self.value(IS_LOCKED).await? { WriteLock::On } else { WriteLock::Off })
     }

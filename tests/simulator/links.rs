@@ -2,6 +2,7 @@
 //! lost, or take effect after its sender has seen an error. Never may both sides be open, an open side lack an
 //! acknowledged row, or two rows get the same value of a sequence.
 
+mod last_wins;
 mod rows;
 
 use std::collections::BTreeSet;

@@ -54,6 +54,8 @@ pub struct LinkSideEntry {
     pub is_writer: bool,
     /// Whether the link loses and adds no row if this side changes its leader.
     pub survives_failover: Option<bool>,
+    /// The rows that have lost a conflict, and are kept on this side; null without `--last-wins`.
+    pub conflicts: Option<usize>,
 }
 
 /// A sentence about a link.

@@ -9,6 +9,7 @@ use crate::args::features::{Asks, Completion, Features};
 use crate::change::cluster_session::ClusterSession;
 use crate::{Context, CtlError, Exit};
 use pgherd_answers::render::links as render;
+use pgherd_link::copy::LinkWriters;
 use pgherd_link::{TargetCluster, compare, copy, cutover, removal, repair, status};
 
 mod clients;
@@ -62,15 +63,18 @@ The command first names all obstacles, and all that the link will not carry. The
 `link cutover`.
 Examples:
   pgherdctl link create demo shop --from postgresql://admin@old.example/shop --dry-run
-  pgherdctl link create demo shop --from-context west --both-ways")]
+  pgherdctl link create demo shop --from-context west --both-ways --last-wins")]
 pub struct CreateLinkArgs {
     #[command(flatten)]
     pub name: LinkName,
     #[command(flatten)]
     pub copy: CopyArgs,
-    /// Let both clusters accept writes; applications must change each row on one side only
+    /// Let both clusters accept writes; without --last-wins, applications must change each row on one side only
     #[arg(long, requires = "from_context", conflicts_with = "from")]
     pub both_ways: bool,
+    /// Of two concurrent changes of a row, keep the later commit on both sides, and save the other row
+    #[arg(long, requires = "both_ways")]
+    pub last_wins: bool,
 }
 
 /// Arguments of `link list`.
@@ -209,7 +213,14 @@ async fn on_target(
     let (ui, format) = (session.context().ui, session.context().extended.format.unwrap_or_default());
     let link = || Box::pin(target.link(dbname));
     Ok(match command {
-        LinkCommand::Create(args) => Box::pin(copy::create(target, dbname, &args.copy.terms(), args.both_ways)).await?,
+        LinkCommand::Create(args) => {
+            let writers = match (args.both_ways, args.last_wins) {
+                (false, _) => LinkWriters::One,
+                (true, false) => LinkWriters::Both,
+                (true, true) => LinkWriters::LastWins,
+            };
+            Box::pin(copy::create(target, dbname, &args.copy.terms(), writers)).await?
+        }
         LinkCommand::List(_) => {
             let (list, exit) = Box::pin(status::list(target)).await?;
             ui.data_styled(&render::list(&list, format, ui.stdout_style())).map(|()| exit)?

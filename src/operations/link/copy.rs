@@ -19,7 +19,7 @@ pub enum CopyPhase {
     Schema,
     /// Publish the tables, and subscribe to them.
     Subscribe,
-    /// Analyze the tables, and see a change arrive.
+    /// Build the indexes, copy the large objects, analyze the tables, and see a change arrive.
     Finish,
 }
 
@@ -78,7 +78,7 @@ impl<P: LinkPorts<CopyPhase, CopySeen>> Procedure for TableCopy<'_, P> {
         PhaseFacts::of(match phase {
             CopyPhase::Schema => "copying the roles and the schema",
             CopyPhase::Subscribe => "subscribing; a new slot waits for all open transactions",
-            CopyPhase::Finish => "analyzing the tables, and waiting for the latest changes",
+            CopyPhase::Finish => "building the indexes, analyzing the tables, and waiting for the latest changes",
         })
     }
 

@@ -21,8 +21,8 @@ pub trait SwitchPorts {
     /// The end of a side's WAL.
     async fn position(&self, side: LinkSide) -> Result<String, Self::Error>;
 
-    /// Gives a side the values of the other side's sequences, and returns their number. Fails if the side has had an
-    /// order of a later turn.
+    /// Gives a side the values of the other side's sequences, and all else that no subscription carries. Returns the
+    /// number of sequences. Fails if the side has had an order of a later turn.
     async fn copy_sequences(&self, to: LinkSide, turn: &LinkTurn) -> Result<usize, Self::Error>;
 
     /// Fails if the tables or the basis of the comparison have changed since the checks before the pause.

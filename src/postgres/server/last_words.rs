@@ -25,9 +25,10 @@ const LEVELS: [&str; 14] = [
 const OF_AGENT: [&str; 4] = [" DEBUG: ", " INFO: ", " WARNING: ", "\"message\":"];
 
 /// How the errors of a subscription begin that contain only names, or a value only at the end, after a colon.
-const WITHOUT_ROWS: [&str; 25] = [
+const WITHOUT_ROWS: [&str; 27] = [
     "apply worker ",
     "cannot truncate ",
+    "column \"",
     "conflict detected on ",
     "could not connect ",
     "could not create replication slot ",
@@ -43,6 +44,7 @@ const WITHOUT_ROWS: [&str; 25] = [
     "new row for relation ",
     "no partition of relation ",
     "null value in column ",
+    "operator does not exist",
     "permission denied ",
     "publisher did not send ",
     "relation \"",

@@ -45,14 +45,20 @@ const DATABASES: &str = "SELECT to_json(ARRAY(SELECT json_build_object('name', d
 const IS_BUSY: &str = "SELECT to_json(EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND granted \
      AND objsubid = 1 AND (classid::int8 << 32 | objid::int8) = hashtextextended({link}, 0)))";
 
-/// The tables to copy, and whether the database is the target of a link. Any user could have made a view of that name
-/// that runs code, so only a superuser's table counts.
+/// The tables to copy, and the tables of a link. Any user could have made a view with such a name that runs code, so
+/// only a superuser's table counts.
 const CONTENTS: &str = "SELECT json_build_array((SELECT coalesce(json_object_agg(subname, tables), '{}') FROM ( \
        SELECT subname, count(*) AS tables FROM pg_subscription_rel JOIN pg_subscription u ON u.oid = srsubid \
        WHERE srsubstate IN ('i', 'd', 'f') GROUP BY 1) t), \
-     EXISTS (SELECT FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace \
-       WHERE (nspname, relname, relkind) = ('pgherd_link', 'state', 'r') \
-       AND ARRAY[nspowner, relowner] <@ ARRAY(SELECT oid FROM pg_roles WHERE rolsuper)))";
+     coalesce(bool_or(relname = 'state'), false), coalesce(bool_or(relname = 'blocked'), false)) \
+     FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace WHERE (nspname, relkind) = ('pgherd_link', 'r') \
+     AND ARRAY[nspowner, relowner] <@ ARRAY(SELECT oid FROM pg_roles WHERE rolsuper)";
+
+/// Whether a link that decides conflicts has left out a row, or has a table whose trigger does not send its changes.
+const DIVERGES: &str = "SELECT to_json(EXISTS (SELECT FROM ONLY pgherd_link.blocked UNION ALL \
+     SELECT FROM pg_publication_rel JOIN pg_publication p ON p.oid = prpubid \
+     WHERE pubname ~ '^pgherd_' AND prqual IS NOT NULL \
+     AND prrelid NOT IN (SELECT tgrelid FROM pg_trigger WHERE (tgname, tgenabled) = ('pgherd_link', 'A'))))";
 
 const STATE: &str =
     "SELECT json_build_array(turn -> 'phase', settings @> '{\"is_in_doubt\": true}') FROM ONLY pgherd_link.state";
@@ -78,7 +84,7 @@ struct Contents {
     uncopied: BTreeMap<String, u64>,
     /// `None`: the database is not the target of a link.
     phase: Option<LinkPhase>,
-    /// A side of the link may have gone back in time, and no comparison has held since.
+    /// The sides of the link may have come to differ, and no comparison has held since.
     is_in_doubt: bool,
 }
 
@@ -204,10 +210,11 @@ async fn look(inner: &ServerInner, watched: &mut BTreeMap<String, Watched>) -> O
 
 async fn contents(inner: &ServerInner, database: &str) -> Option<Contents> {
     let session = inner.installation.visit(database).await.ok()?;
-    let (uncopied, is_target) = serde_json::from_value(query::json(&session, CONTENTS).await.ok()?).ok()?;
+    let (uncopied, is_target, decides) = serde_json::from_value(query::json(&session, CONTENTS).await.ok()?).ok()?;
     let (phase, is_in_doubt) =
         if is_target { serde_json::from_value(query::json(&session, STATE).await.ok()?).ok()? } else { (None, false) };
-    Some(Contents { uncopied, phase, is_in_doubt })
+    let diverges = decides && query::json(&session, DIVERGES).await.ok()? == true;
+    Some(Contents { uncopied, phase, is_in_doubt: is_in_doubt || diverges })
 }
 
 async fn publish(inner: &ServerInner, faults: Vec<(String, Fault)>) {

@@ -13,14 +13,17 @@ use crate::support::harness::{AgentKind, Cluster, PASSWORD, Store, as_user, free
 use crate::support::services::Service;
 use crate::support::wait::Wait;
 
+mod benchmark;
 mod clusters;
 mod crashes;
 mod judge;
+mod last_wins;
 mod load;
 mod moving;
 mod protections;
 mod refusals;
 mod trials;
+mod whole;
 
 const LONG: Duration = Duration::from_secs(180);
 

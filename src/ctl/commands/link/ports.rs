@@ -18,7 +18,7 @@ use crate::log::CommandEvent;
 use crate::{Context, CtlError, Exit};
 use pgherd_answers::view::{Groups, ServerReports};
 use pgherd_cluster::operations::order::Order;
-use pgherd_cluster::{ClusterView, Version, as_ms};
+use pgherd_cluster::{ClusterView, Operations, Version, as_ms};
 use pgherd_config::backup::shell_quote;
 use pgherd_link::LinkError;
 use pgherd_link::ports::{ClusterAccess, GivenSource, Operator};
@@ -169,6 +169,12 @@ impl ClusterAccess for LinkedCluster<'_> {
 
     async fn view(&self) -> Result<ClusterView, LinkError> {
         Ok(self.context.load_known(&self.name, Groups::Plain).await?)
+    }
+
+    async fn operations(&self) -> Result<Operations, LinkError> {
+        let (dcs, what) =
+            (self.context.dcs(&self.name, Groups::Plain)?, format!("could not read the history of {}", self.name));
+        Ok(self.context.call_dcs(what, dcs.read_operations()).await?.0)
     }
 
     async fn reports(&self, view: &ClusterView) -> Result<ServerReports, LinkError> {

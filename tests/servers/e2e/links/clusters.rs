@@ -14,7 +14,7 @@ use crate::support::harness::Cluster;
 use crate::support::network;
 
 /// Starts the source `west` with its database, and the target `demo`.
-async fn start(clusters: &mut [Cluster; 2]) -> [Database; 2] {
+pub(super) async fn start(clusters: &mut [Cluster; 2]) -> [Database; 2] {
     let contexts = json!({"west": context_of(&clusters[0]), "demo": context_of(&clusters[1])});
     for cluster in clusters.iter_mut() {
         cluster.write("ctl.yml", &json!({"current-context": cluster.scope, "contexts": contexts}).to_string());
@@ -29,7 +29,7 @@ async fn start(clusters: &mut [Cluster; 2]) -> [Database; 2] {
 }
 
 /// Runs a statement on each side before either gets the other's.
-async fn concurrently(demo: &Cluster, sides: &[Database; 2], statements: [&str; 2]) {
+pub(super) async fn concurrently(demo: &Cluster, sides: &[Database; 2], statements: [&str; 2]) {
     for side in sides {
         side.sql("ALTER SUBSCRIPTION pgherd_shop DISABLE");
         demo.until("no worker", LONG, async || side.sql("SELECT count(pid) FROM pg_stat_subscription") == "0").await;
@@ -43,16 +43,16 @@ async fn a_repair_keeps_one_side_and_the_other_rows_of_both_transactions() {
     let (Some(west), Some(demo)) = (configure("west", 2, 17), configure("demo", 2, 18)) else { return };
     let mut clusters = [west, demo];
     let (sides, [west, demo]) = (start(&mut clusters).await, &clusters);
-    sides[0].sql("CREATE SEQUENCE down INCREMENT -1; CREATE SEQUENCE blocks INCREMENT 50");
+    sides[0].sql("CREATE SEQUENCE down INCREMENT -1; CREATE SEQUENCE blocks INCREMENT 50; SELECT lo_create(1)");
     link(
         demo,
         "create shop --from-context west --both-ways --yes",
         1,
-        &["public.down does not", "public.blocks does not"],
+        &["public.down does not", "public.blocks does not", "carries no large objects"],
     );
     link(
         demo,
-        "create shop --from-context west --both-ways --yes --accept sequences",
+        "create shop --from-context west --both-ways --yes --accept sequences --accept large-objects",
         0,
         &["the unique index public.orders_code_key"],
     );
@@ -134,8 +134,12 @@ async fn older_clusters_get_permanent_slots() {
     }
 }
 
-/// Inserts rows for ever, and notes the IDs of the acknowledged ones.
-async fn write(database: Database, acknowledged: Arc<Mutex<BTreeSet<i32>>>) {
+/// Runs statements for ever, and notes the numbers that the acknowledged ones return.
+pub(super) async fn write(
+    database: Database,
+    mut statement: impl FnMut() -> String,
+    acknowledged: Arc<Mutex<BTreeSet<i32>>>,
+) {
     loop {
         sleep(Duration::from_millis(200)).await;
         // Unlike libpq, this client keeps a repeated host.
@@ -143,8 +147,7 @@ async fn write(database: Database, acknowledged: Arc<Mutex<BTreeSet<i32>>>) {
         let opened = timeout(Duration::from_secs(8), tokio_postgres::connect(&dsn, tokio_postgres::NoTls)).await;
         let Ok(Ok((client, connection))) = opened else { continue };
         let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
-        let insert = "INSERT INTO orders DEFAULT VALUES RETURNING id";
-        while let Ok(Ok(row)) = timeout(Duration::from_secs(3), client.query_typed_one(insert, &[])).await {
+        while let Ok(Ok(row)) = timeout(Duration::from_secs(3), client.query_typed_one(&statement(), &[])).await {
             acknowledged.lock().insert(row.get(0));
             sleep(Duration::from_millis(20)).await;
         }
@@ -152,7 +155,12 @@ async fn write(database: Database, acknowledged: Arc<Mutex<BTreeSet<i32>>>) {
 }
 
 /// Returns how long after the next leader the changes of all `writers` arrive again.
-async fn lose_leader(cluster: &mut Cluster, first_host: usize, other: &Database, writers: &[bool; 2]) -> Duration {
+pub(super) async fn lose_leader(
+    cluster: &mut Cluster,
+    first_host: usize,
+    other: &Database,
+    writers: &[bool; 2],
+) -> Duration {
     let lost = cluster.settled_leader(LONG).await;
     cluster.lose_host(lost);
     cluster.expire_leader_key();
@@ -175,26 +183,37 @@ async fn lose_leader(cluster: &mut Cluster, first_host: usize, other: &Database,
     took
 }
 
+/// Like [`start`], with three hosts for each cluster.
+pub(super) async fn start_on_hosts() -> Option<([Cluster; 2], [Database; 2])> {
+    let mut clusters = [configure("west", 3, 18)?, configure("demo", 3, 18)?];
+    clusters[0].move_to_hosts(0);
+    clusters[1].move_to_hosts(3);
+    let sides = start(&mut clusters).await;
+    Some((clusters, sides))
+}
+
+pub(super) async fn await_survival(clusters: &[Cluster; 2], sides: &[Database; 2], side: usize) {
+    let survives = async || {
+        sides[side].sql("SELECT pg_log_standby_snapshot(), pg_sleep(1)");
+        let listed = text(&shell(&clusters[1], "pgherdctl link list").output().unwrap());
+        listed.contains(&format!("{}: yes", clusters[side].scope))
+    };
+    clusters[side].until("a side that survives a failover", LONG, survives).await;
+}
+
 async fn lose_leaders(is_both_ways: bool) {
-    let (Some(mut west), Some(mut demo)) = (configure("west", 3, 18), configure("demo", 3, 18)) else { return };
-    west.move_to_hosts(0);
-    demo.move_to_hosts(3);
-    let mut clusters = [west, demo];
-    let (sides, acknowledged) = (start(&mut clusters).await, Arc::default());
-    let start_writer =
-        |side: usize| AbortOnDropHandle::new(tokio::spawn(write(sides[side].clone(), Arc::clone(&acknowledged))));
+    let (Some((mut clusters, sides)), acknowledged) = (start_on_hosts().await, Arc::default()) else { return };
+    let insert = || "INSERT INTO orders DEFAULT VALUES RETURNING id".to_owned();
+    let start_writer = |side: usize| {
+        AbortOnDropHandle::new(tokio::spawn(write(sides[side].clone(), insert, Arc::clone(&acknowledged))))
+    };
     let (mut writers, writes) = (vec![start_writer(0)], [true, is_both_ways]);
     let option = if is_both_ways { "--both-ways" } else { "" };
     link(&clusters[1], &format!("create shop --from-context west --yes {option}"), 0, &[]);
     writers.extend(is_both_ways.then(|| start_writer(1)));
     let rounds = std::env::var("PGHERD_ROUNDS").map_or(5, |text| text.parse().unwrap());
     for side in [0, 1].repeat(rounds) {
-        let survives = async || {
-            sides[side].sql("SELECT pg_log_standby_snapshot(), pg_sleep(1)");
-            let listed = text(&shell(&clusters[1], "pgherdctl link list").output().unwrap());
-            listed.contains(&format!("{}: yes", clusters[side].scope))
-        };
-        clusters[side].until("a side that survives a failover", LONG, survives).await;
+        await_survival(&clusters, &sides, side).await;
         let took =
             lose_leader(&mut clusters[side], 3 * side, &sides[1 - side], &[writes[side], writes[1 - side]]).await;
         println!("{} {option}: changes arrive {took:.1?} after the next leader", clusters[side].scope);
@@ -210,7 +229,7 @@ async fn lose_leaders(is_both_ways: bool) {
     assert!(acknowledged.len() > 100);
 }
 
-fn on_hosts(test: impl Future<Output = ()>) {
+pub(super) fn on_hosts(test: impl Future<Output = ()>) {
     network::run_test(|| {
         network::build(6);
         tokio::runtime::Runtime::new().unwrap().block_on(test);

@@ -1,6 +1,7 @@
 //! Commands that are killed, and a cluster that is lost.
 
-use super::{LONG, Move, ORDERS, shell, text};
+use super::{LONG, Move, OLD, ORDERS, shell, text};
+use crate::support::harness::signal;
 use crate::support::services::Service;
 use crate::views::wait_named;
 use pgherd::ctl::conditions::logical::LINK_CLOSED;
@@ -44,6 +45,32 @@ async fn a_cutover_is_undone_before_its_decision_and_completed_after_it() {
     it.link("cutover shop --yes", 1, &["was opened by force", "pgherdctl link drop demo shop --force"]);
     it.link("drop shop --force", 0, &[]);
     it.old.assert_no_link();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failover_after_a_crash_leaves_the_link_in_doubt() {
+    let Some(mut it) = Move::start(17, 2, "SUPERUSER", ORDERS).await else { return };
+    it.link("create shop SOURCE --yes", 0, &[]);
+    let says = async || text(&it.cluster.ctl(&["forecast"])).contains("a subscription may not have reached a standby");
+    it.cluster.until("a recovery in place", LONG, says).await;
+    let leader = it.cluster.settled_leader(LONG).await;
+    let sender = it.new.sql("SELECT pid FROM pg_stat_replication").parse().unwrap();
+    signal(sender, "STOP");
+    it.old.sql("INSERT INTO orders DEFAULT VALUES");
+    let waits = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
+    it.cluster.until("a waiting commit", LONG, async || it.new.sql(waits) == "1").await;
+    it.cluster.signal_agent(leader, "STOP");
+    it.cluster.kill_postmaster(leader);
+    it.cluster.kill_agent(leader);
+    signal(sender, "KILL");
+    it.cluster.expire_leader_key();
+    it.cluster.until("the next leader", LONG, async || it.new.attempt("SELECT").is_ok()).await;
+    it.cluster.start(leader);
+    it.cluster.wait_healthy(LONG).await;
+    it.link("list", 1, &["demo has failed over after a crash", "pgherdctl link compare demo shop"]);
+    it.link(&format!("repair shop --keep {OLD} --yes"), 0, &[]);
+    it.link("list", 0, &[]);
+    it.cluster.assert_rows(it.new.digest("orders"), it.old.digest("orders"));
 }
 
 /// Kills a command when it is about to send this message. Returns whether it has ended before.

@@ -59,7 +59,7 @@ async fn the_guide_moves_a_database_in_without_a_superuser() {
 }
 
 /// All code of `app` calls this. It fails with a superuser's rights, also if it has to take them back first.
-const WATCHFUL: &str = "CREATE OR REPLACE FUNCTION checked(int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN \
+pub(super) const WATCHFUL: &str = "CREATE OR REPLACE FUNCTION checked(int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN \
     IF current_setting('application_name') <> 'psql' THEN \
       BEGIN PERFORM set_config('role', 'none', true); EXCEPTION WHEN insufficient_privilege THEN END; \
       IF (SELECT rolsuper FROM pg_roles WHERE rolname = current_user) THEN RAISE 'run by a superuser'; END IF; \
@@ -77,8 +77,7 @@ async fn move_many_objects(major: u32) {
         "ALTER DATABASE shop SET search_path = shadows, public, pg_catalog, \"A, b\"; \
          ALTER DATABASE shop CONNECTION LIMIT 9",
     );
-    let refused =
-        it.link("create shop SOURCE --yes", 1, &["would garble", "no large objects", "audit.amounts can run the code"]);
+    let refused = it.link("create shop SOURCE --yes", 1, &["would garble", "audit.amounts can run the code"]);
     advised(&refused).iter().for_each(|statement| drop(it.old.sql(statement)));
     let named =
         ["large objects (1)", "unlogged table public.cache", "table audit.amounts", "ALTER ROLE admin SUPERUSER"];

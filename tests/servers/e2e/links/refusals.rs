@@ -135,7 +135,7 @@ fn outdate_comparisons(it: &Move) {
 
 async fn refuse_cutover(it: &Move) {
     it.link("cutover shop --yes --then ./missing", 2, &["./missing is no program"]);
-    it.old.sql("CREATE INDEX late ON orders (note); GRANT SELECT ON orders TO PUBLIC; SELECT lo_create(1)");
+    it.old.sql("CREATE INDEX late ON orders (note); GRANT SELECT ON orders TO PUBLIC");
     it.old.sql("ALTER DATABASE shop SET timezone = 'Asia/Tokyo'");
     it.new.sql("CREATE EXTENSION tcn; UPDATE pg_extension SET extname = 'absent' WHERE extname = 'tcn'");
     it.old.sql("BEGIN; INSERT INTO orders DEFAULT VALUES; PREPARE TRANSACTION 'open'");
@@ -146,7 +146,6 @@ async fn refuse_cutover(it: &Move) {
     let said = [
         "demo lacks index public.late",
         "PUBLIC lacks SELECT on TABLE public.orders",
-        "no large objects",
         "with its settings, has different",
         "extension absent is missing",
         "COMMIT PREPARED 'open'",

@@ -24,8 +24,13 @@ fn try_creation(it: &Move) {
         tables.concat()
     ));
     it.old
-        .sql("SET ROLE app; CREATE TABLE unique_only (a text, b int NOT NULL UNIQUE); CREATE TYPE mood AS ENUM ('a')");
+        .sql("SET ROLE app; CREATE TABLE unique_only (a text, b int NOT NULL UNIQUE); ALTER TABLE unique_only REPLICA IDENTITY NOTHING");
+    it.old.sql("SET ROLE app; CREATE TYPE mood AS ENUM ('a')");
     it.old.sql("SET ROLE app; CREATE TABLE moods (m mood PRIMARY KEY); CREATE TABLE log (id int REFERENCES orders)");
+    let server = it.new.with("dbname=postgres");
+    server.sql("SELECT pg_replication_origin_create('other' || i) FROM generate_series(1, 8) i");
+    it.link("create shop SOURCE --yes", 1, &["max_active_replication_origins is 10, with 8 in use"]);
+    server.sql("SELECT pg_replication_origin_drop(roname) FROM pg_replication_origin");
     let said = USERS.map(|(name, _)| format!("the copy of table public.{name} would fail"));
     let refused = it.link("create shop SOURCE --yes --exclude log", 1, &said.each_ref().map(String::as_str));
     assert!(refused.contains("function inside(") && refused.contains("USING INDEX unique_only_b_key"), "{refused}");
@@ -86,6 +91,16 @@ async fn a_link_stays_in_doubt_until_a_comparison_holds() {
     it.link("list", 1, &["demo has gone back in time"]);
     it.link("compare shop", 0, &[]);
     it.link("list", 0, &[]);
+    // What a restore to a moment within a cut-over leaves.
+    it.link("cutover shop --yes", 0, &[]);
+    it.new.sql("INSERT INTO orders DEFAULT VALUES");
+    it.wait_equal("orders").await;
+    it.new.sql(r#"UPDATE pgherd_link.state SET turn = turn || '{"phase": "closing", "writer": "source"}'"#);
+    for command in ["list", "cutover shop --back --yes"] {
+        it.link(command, 1, &["that a restore has undone", "pgherdctl link drop demo shop --force"]);
+    }
+    it.old.sql(super::opening(&it.link("drop shop --force", 0, &["on both sides"])));
+    assert_eq!(it.old.with("user=app").sql("INSERT INTO orders DEFAULT VALUES RETURNING id"), "102");
 }
 
 #[tokio::test(flavor = "multi_thread")]
