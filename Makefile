@@ -37,7 +37,7 @@ help:
 	@echo 'make test-newest   the first tier with the newest Patroni and PostgreSQL'
 	@echo 'make test-release  all that a release needs; takes many hours'
 	@echo 'make generated     man pages, completions and references, after a change'
-	@echo 'make bench         write outages beside Patroni; more in src/guide/figures.md'
+	@echo 'make bench         write outages beside Patroni; more in docs/figures.md'
 	@echo
 	@echo 'make build         the programs, in target/release'
 	@echo 'make book          the manual, in target/book'

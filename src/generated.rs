@@ -21,13 +21,13 @@ pub fn generated_files() -> Vec<(String, Vec<u8>)> {
     let mut files = completions("pgherd", &agent);
     files.extend([Personality::Pgherdctl, Personality::Patronictl].into_iter().flat_map(ctl_completions));
     let pages = [
-        ("src/guide/reference/commands.md", commands::page(ctl.clone(), agent.clone())),
-        ("src/guide/reference/exit_codes.md", commands::exit_codes()),
-        ("src/guide/reference/settings.md", settings::page()),
-        ("src/guide/reference/conditions.md", conditions::reference()),
-        ("src/guide/reference/crossings.md", crossings::page()),
+        ("docs/reference/commands.md", commands::page(ctl.clone(), agent.clone())),
+        ("docs/reference/exit_codes.md", commands::exit_codes()),
+        ("docs/reference/settings.md", settings::page()),
+        ("docs/reference/conditions.md", conditions::reference()),
+        ("docs/reference/crossings.md", crossings::page()),
         ("deploy/monitoring/alerts.yml", conditions::with_alerts(prometheus::ALERTS)),
-        ("src/guide/rules.md", rules_page()),
+        ("docs/rules.md", rules_page()),
     ];
     let pages = pages.into_iter().chain(pgherd_api::reference::files());
     files.extend(pages.map(|(path, text)| (path.to_owned(), text.into_bytes())));

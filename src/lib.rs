@@ -1,6 +1,6 @@
 //! PostgreSQL high availability, wire-compatible with Patroni.
 //!
-//! The book in `src/guide` (`make book`) has pages for operators and for developers. Developers start with
+//! The book in `docs` (`make book`) has pages for operators and for developers. Developers start with
 //! `architecture.md` and `glossary.md`.
 //!
 //! # Layers

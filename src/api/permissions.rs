@@ -1,5 +1,5 @@
 //! The one table of the routes with the role that each needs, and the roles of the orders. A route that is not in
-//! [`ROUTES`] does not exist. `src/guide/security.md` shows both, and a test compares them.
+//! [`ROUTES`] does not exist. `docs/security.md` shows both, and a test compares them.
 
 use hyper::Method;
 use serde_json::{Map, Value};

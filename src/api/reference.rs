@@ -16,9 +16,9 @@ use super::permissions::{Endpoint, Needs, ROUTES, Route};
 pub fn files() -> Vec<(&'static str, String)> {
     let routes = documented_routes();
     vec![
-        ("src/guide/reference/routes.md", route_list::page(&routes)),
-        ("src/guide/reference/openapi.json", format!("{:#}\n", openapi::document(&routes))),
-        ("src/guide/reference/metrics.md", metric_list::page()),
+        ("docs/reference/routes.md", route_list::page(&routes)),
+        ("docs/reference/openapi.json", format!("{:#}\n", openapi::document(&routes))),
+        ("docs/reference/metrics.md", metric_list::page()),
     ]
 }
 

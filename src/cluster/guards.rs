@@ -1,5 +1,5 @@
 //! Checks the type, size and depth of each document that a client writes. Every route and command that writes a key
-//! calls the guard of that key. `src/guide/security.md` states the limits.
+//! calls the guard of that key. `docs/security.md` states the limits.
 //!
 //! A guard judges only what a write changes, so that a client can still repair a document that another program wrote.
 

@@ -1,6 +1,6 @@
 //! The health of the leader's server, as far as the rules have to remember it.
 //!
-//! `src/guide/failures.md` lists what a leader does when its server does not work, and after how long. Change that
+//! `docs/failures.md` lists what a leader does when its server does not work, and after how long. Change that
 //! table together with the rules.
 //!
 //! While new connections fail, a failover would end the sessions that still work, and in asynchronous mode lose their

@@ -14,7 +14,7 @@
 //!    data belong to another cluster; the server is down; there is no leader; there is a leader.
 //! 3. *Finish*: order changes of slots, end maintenance mode if its time is over, and publish the member value.
 //!
-//! `src/guide/failures.md` lists what a leader does when its server does not work, and after how long.
+//! `docs/failures.md` lists what a leader does when its server does not work, and after how long.
 //!
 //! A rule that needs the outcome of a step (was the lease renewed, what are the peers' positions) orders the step and
 //! asks to be called again. The next observation contains the outcome in its field `done`.

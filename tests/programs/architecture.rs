@@ -500,7 +500,7 @@ fn links_of_the_documentation_work_on_a_code_host() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let link = Regex::new(r"\]\(([^)#]*)#?([^)]*)\)").unwrap();
     let (mut followed, mut broken) = (0, Vec::new());
-    for directory in ["", ".github", "src/guide", "src/guide/reference", "src/guide/runbooks"].map(|it| root.join(it)) {
+    for directory in ["", ".github", "docs", "docs/reference", "docs/runbooks"].map(|it| root.join(it)) {
         let files = fs::read_dir(&directory).unwrap().map(|entry| entry.unwrap().path());
         for page in files.filter(|path| path.extension().is_some_and(|e| e == "md")) {
             let text = fs::read_to_string(&page).unwrap();

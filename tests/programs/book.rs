@@ -33,7 +33,7 @@ fn all(pattern: &str, text: &str) -> Vec<String> {
 
 #[test]
 fn every_page_is_in_the_contents_under_its_title() {
-    let (contents, root) = (read("src/guide/SUMMARY.md"), Path::new(REPOSITORY).join("src/guide"));
+    let (contents, root) = (read("docs/SUMMARY.md"), Path::new(REPOSITORY).join("docs"));
     for page in files(&root, "md").into_iter().filter(|page| !page.ends_with("SUMMARY.md")) {
         let title = read(&page).lines().next().unwrap().replace("# ", "");
         let entry = format!("- [{title}]({})\n", page.strip_prefix(&root).unwrap().display());
@@ -60,8 +60,8 @@ async fn a_search_in_a_browser_finds_the_runbook() {
 #[test]
 fn every_runbook_is_listed_and_has_a_check_a_repair_and_a_proof() {
     let known = BTreeSet::from_iter(Runbook::value_variants().iter().map(|it| it.name().to_owned()));
-    assert_eq!(BTreeSet::from_iter(all(r"\]\(([\w-]+)\.md\) \|", &read("src/guide/runbooks/index.md"))), known);
-    assert_eq!(files("src/guide/runbooks", "md").len(), known.len() + 1);
+    assert_eq!(BTreeSet::from_iter(all(r"\]\(([\w-]+)\.md\) \|", &read("docs/runbooks/index.md"))), known);
+    assert_eq!(files("docs/runbooks", "md").len(), known.len() + 1);
     for name in known {
         let mut sections = pages::sections(&format!("runbooks/{name}"));
         sections.retain(|section| !section.blocks().is_empty());

@@ -77,7 +77,7 @@ fn every_session_is_opened_in_the_guarded_way() {
 #[test]
 fn no_advised_query_follows_the_search_path() {
     let command = Regex::new(r#"-(At)?c \\?["']SELECT |"\\"SELECT "#).unwrap();
-    let runbooks = fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/src/guide/runbooks")).unwrap();
+    let runbooks = fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/runbooks")).unwrap();
     let runbooks = runbooks.map(|it| it.unwrap().path());
     let runbooks = runbooks.map(|path| (path.display().to_string(), fs::read_to_string(path).unwrap()));
     // The help of these commands has examples of the operator's own statements.

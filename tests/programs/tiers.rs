@@ -39,7 +39,7 @@ fn an_ignored_test_is_for_releases_or_is_a_tool() {
             match found.get(1).and_then(|reason| reason.as_str().split_once(": ")) {
                 Some(("release", _)) => {}
                 Some(("tool", _)) => drop(tools.insert(found[2].to_owned())),
-                _ => panic!("{}: {} is in no tier; see src/guide/testing.md", path.display(), &found[2]),
+                _ => panic!("{}: {} is in no tier; see docs/testing.md", path.display(), &found[2]),
             }
         }
     }

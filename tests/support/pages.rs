@@ -18,7 +18,7 @@ impl Section {
 
 /// `page`: the path in the book, without `.md`.
 pub fn sections(page: &str) -> Vec<Section> {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("src/guide/{page}.md"));
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("docs/{page}.md"));
     let section = |part: &str| {
         let (heading, text) = part.split_once('\n').unwrap();
         Section { heading: heading.to_owned(), text: text.to_owned() }

@@ -86,7 +86,7 @@ impl Runbook {
     fn file(self) -> (&'static str, &'static str) {
         macro_rules! named {
             ($name:literal) => {
-                ($name, include_str!(concat!("../../guide/runbooks/", $name, ".md")))
+                ($name, include_str!(concat!("../../../docs/runbooks/", $name, ".md")))
             };
         }
         match self {

@@ -14,7 +14,7 @@ use pgherd_cluster::operations::order::{Claim, Order};
 use pgherd_cluster::operations::running::Run;
 use pgherd_config::{RestApiConfig, Secret};
 
-const PAGE: &str = include_str!("../../guide/security.md");
+const PAGE: &str = include_str!("../../../docs/security.md");
 
 /// Credentials, with their role. `operator` is the members' own login.
 const CLIENTS: [(Option<&str>, Option<AccessRole>); 8] = [

@@ -1,4 +1,4 @@
-//! The leader's server does not work: another member takes over if one can. `src/guide/failures.md` lists
+//! The leader's server does not work: another member takes over if one can. `docs/failures.md` lists
 //! the conditions.
 
 use crate::context::{Context, Flow, PASS, RuleResult};

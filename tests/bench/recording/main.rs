@@ -1,6 +1,6 @@
 //! Records a failover for the README: what `pgherdctl top` shows while the leader loses its agent and its PostgreSQL.
 //!
-//! `make recording` writes `src/guide/failover.svg`, a picture of the last screen, and `src/guide/failover.cast`, which
+//! `make recording` writes `docs/failover.svg`, a picture of the last screen, and `docs/failover.cast`, which
 //! `asciinema play` shows. It takes about two minutes.
 
 #![allow(clippy::unwrap_used, reason = "a failed step is a failed run")]
@@ -127,7 +127,7 @@ fn asciicast(events: &[(Instant, Vec<u8>)]) -> String {
 
 fn write(name: &str, text: &str) {
     assert!(text.len() < MAX_SIZE, "{name} would have {} bytes, more than {MAX_SIZE}", text.len());
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/guide").join(name);
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs").join(name);
     fs::write(&path, text).unwrap();
     println!("{}: {} bytes", path.display(), text.len());
 }

@@ -22,7 +22,7 @@ fn examine(directory: &Path, found: &mut Vec<String>, files: &mut usize) {
 #[test]
 fn no_published_file_has_a_rule_with_the_method_trust() {
     let (mut found, mut files) = (Vec::new(), 0);
-    for directory in ["deploy", "src/guide"] {
+    for directory in ["deploy", "docs"] {
         examine(&Path::new(env!("CARGO_MANIFEST_DIR")).join(directory), &mut found, &mut files);
     }
     assert!(found.is_empty() && files > 20, "{files} files: {found:#?}");

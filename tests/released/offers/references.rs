@@ -40,7 +40,7 @@ pub(super) fn chart() -> Offer {
 
 pub(super) fn routes() -> Offer {
     let mut offer = Offer::default();
-    for (path, methods) in entries(&json("src/guide/reference/openapi.json")["paths"]) {
+    for (path, methods) in entries(&json("docs/reference/openapi.json")["paths"]) {
         for (method, route) in entries(methods) {
             let aliases = route["description"].as_str().and_then(|text| text.split_once("Also at "));
             for path in quoted(aliases.unwrap_or_default().1).chain([path.as_str()]) {
@@ -73,7 +73,7 @@ fn add_route(offer: &mut Offer, subject: &str, route: &Value) {
 
 pub(super) fn metrics() -> Offer {
     let mut offer = Offer::default();
-    for row in text("src/guide/reference/metrics.md").lines().filter_map(|line| line.strip_prefix("| `")) {
+    for row in text("docs/reference/metrics.md").lines().filter_map(|line| line.strip_prefix("| `")) {
         if let [name, kind, labels, _, ..] = Vec::from_iter(row.split(" | "))[..] {
             offer.add(name.trim_end_matches('`'), kind, quoted(labels));
         }
@@ -95,7 +95,7 @@ pub(super) fn settings() -> Offer {
             }
         }
     }
-    let pages = text("src/guide/reference/settings.md") + &text("man/pgherdctl.1");
+    let pages = text("docs/reference/settings.md") + &text("man/pgherdctl.1");
     let variable = r"\b((?:PATRONI|PGHERD)(?:CTL)?_\w*[A-Z])\b";
     for (subject, pattern) in [("variables", variable), ("twins", r"From a file: `([^`]+)`")] {
         Regex::new(pattern).unwrap().captures_iter(&pages).for_each(|found| offer.add(subject, &found[1], [""; 0]));

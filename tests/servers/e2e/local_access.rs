@@ -70,7 +70,7 @@ fn published_rules() -> Vec<(&'static str, Vec<String>)> {
         String::from_utf8(output.stdout).unwrap()
     };
     let texts = [
-        ("guide", include_str!("../../../src/guide/installation.md").to_owned()),
+        ("guide", include_str!("../../../docs/installation.md").to_owned()),
         ("package", include_str!("../../../deploy/main.yml").to_owned()),
         ("package with TLS", include_str!("../../../deploy/tls.yml").to_owned()),
         ("Kubernetes", include_str!("../../../deploy/kubernetes/cluster.yml").to_owned()),

@@ -226,7 +226,7 @@ fn diagnostics_work_with_patroni_members(cluster: &Cluster, expected: &[(&str, &
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_migrates_member_by_member_and_back() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/guide/migration.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/migration.md");
     let page = fs::read_to_string(&path).unwrap();
     let mut cluster = patroni_cluster().await;
     the_files_are_ready_for_both_programs(&cluster);

@@ -2,7 +2,7 @@
 //! keys, rules of `pg_hba.conf`, settings and files. What one side accepts the other must accept, with the same
 //! encryption.
 //!
-//! The known differences are in the guide (`src/guide/connections.md`). The test fails when a difference is missing
+//! The known differences are in the guide (`docs/connections.md`). The test fails when a difference is missing
 //! there, or when a listed one does not exist any more.
 
 #![allow(clippy::print_stderr, reason = "progress and figures")]
@@ -193,7 +193,7 @@ fn our_connections_are_accepted_where_psql_is() {
         let can_occur =
             |(name, ..): &(&str, usize, &str)| !name.contains("finite fields") || cases::has_finite_fields();
         for (beginning, count, words) in DIFFERENCES.into_iter().filter(can_occur) {
-            assert!(include_str!("../../../src/guide/connections.md").contains(words), "the guide lacks {words:?}");
+            assert!(include_str!("../../../docs/connections.md").contains(words), "the guide lacks {words:?}");
             let before = differences.len();
             differences.retain(|name, _| !name.starts_with(beginning));
             assert_eq!(before - differences.len(), count, "the differences of `{beginning}`");

@@ -14,7 +14,7 @@ fn blocks<'a>(page: &'a str, language: &str) -> Vec<&'a str> {
 #[ignore = "release: needs nodes of Kubernetes"]
 fn the_page_leads_to_the_first_table() {
     nodes::run(|| {
-        let page = fs::read_to_string(format!("{REPOSITORY}/src/guide/kubernetes.md")).unwrap();
+        let page = fs::read_to_string(format!("{REPOSITORY}/docs/kubernetes.md")).unwrap();
         let values = blocks(&page, "yaml")[0];
         assert!(values.lines().count() <= 10, "{values}");
         fs::write(file("values.yaml"), values).unwrap();

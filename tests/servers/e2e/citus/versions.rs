@@ -11,7 +11,7 @@ use crate::support::harness::{PASSWORD, as_user, stderr, stdout};
 use crate::support::pages::section;
 
 fn programs(variable: &str) -> PathBuf {
-    std::env::var_os(variable).unwrap_or_else(|| panic!("{variable} is not set; see src/guide/testing.md")).into()
+    std::env::var_os(variable).unwrap_or_else(|| panic!("{variable} is not set; see docs/testing.md")).into()
 }
 
 fn use_programs(groups: &Groups, directory: &Path) {

@@ -171,7 +171,7 @@ fn with(mut object: Value, field: &str, value: Value) -> Value {
 #[test]
 fn no_wrong_document_makes_two_writers_or_stops_an_administrator() {
     // Another test compares this page with the server's routes.
-    let routes = include_str!("../../../../src/guide/security.md").split('`');
+    let routes = include_str!("../../../../docs/security.md").split('`');
     for route in routes.filter(|it| it.starts_with("PUT /") || it.starts_with("PATCH /")) {
         assert!(WAYS.iter().flat_map(|(_, requests)| *requests).any(|it| it.starts_with(route)), "{route}");
     }
