@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::database::{DatabaseAddress, LinkDatabase, filled, json_literal};
 use super::error::LinkError;
-use super::write_lock::WriteLock;
+use super::write_lock::{LIMIT, WriteLock};
 use pgherd_cluster::link::{LinkSide, LinkTurn};
 use pgherd_operations::link::turns::{self, TurnStore};
 use pgherd_postgres::client::libpq::Keywords;
@@ -128,9 +128,6 @@ pub(super) struct LinkSideRow {
     pub(super) is_open: bool,
     pub(super) is_target: bool,
 }
-
-/// The connection limit of the database.
-pub(super) const LIMIT: &str = "(SELECT datconnlimit FROM pg_database WHERE datname = current_database())";
 
 impl LinkSideRow {
     /// `None`: the database has no link. Any user could have made a schema of that name, with views that run code. So

@@ -4,7 +4,9 @@ use postgres_protocol::escape::escape_identifier;
 
 use super::database::LinkDatabase;
 use super::error::LinkError;
-use super::record::LIMIT;
+
+/// The connection limit of the database, which is the first lock of a closed side.
+pub(super) const LIMIT: &str = "(SELECT datconnlimit FROM pg_database WHERE datname = current_database())";
 
 /// Whether the link has made the database read-only. The spelling of the value tells the link's setting from a user's.
 const IS_LOCKED: &str = "EXISTS (SELECT FROM pg_db_role_setting JOIN pg_database d ON d.oid = setdatabase \
