@@ -69,7 +69,8 @@ mod tests {
     #[test]
     fn the_security_page_has_the_same_commands() {
         for (role, commands) in &COMMANDS[1..] {
-            let row = include_str!("../../docs/security.md").lines().find(|it| it.starts_with(&format!("| `{role}` |")));
+            let row =
+                include_str!("../../docs/security.md").lines().find(|it| it.starts_with(&format!("| `{role}` |")));
             let cell = row.unwrap().split('|').nth(2).unwrap();
             assert_eq!(cell.split('`').skip(1).step_by(2).collect::<Vec<_>>(), *commands);
         }

@@ -144,8 +144,11 @@ impl Cli {
             let names = command.get_all_aliases().chain([command.get_name()]);
             names.into_iter().any(|name| args.iter().skip(1).any(|arg| arg == name))
         };
-        Self::parse(Self::clap_with(personality, is_named), args, personality)
-            .or_else(|_| Self::parse(Self::clap(personality), args, personality))
+        Self::parse(Self::clap_with(personality, is_named), args, personality).or_else(|_| {
+            let whole = Self::clap(personality);
+            let is_short = personality.has_extensions() && args.iter().skip(1).all(|arg| arg != "help");
+            Self::parse(if is_short { command_list::with_short_help(whole) } else { whole }, args, personality)
+        })
     }
 
     fn parse(mut clap: clap::Command, args: &[OsString], personality: Personality) -> Result<Self, clap::Error> {

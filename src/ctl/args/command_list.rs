@@ -1,4 +1,4 @@
-//! The help of `pgherdctl`, which lists the commands by task. clap has only one list for all commands.
+//! The help of `pgherdctl`: one screen with the everyday commands, and a list of all commands by task.
 
 use pgherd_answers::render::python;
 
@@ -31,7 +31,30 @@ pub const COMMAND_GROUPS: [(&str, &[&str]); 7] = [
     ("Move", &["link", "migrate", "demote-cluster", "promote-cluster"]),
 ];
 
-/// The beginning of the help.
+/// The commands of the short help, in the order in which a new user needs them.
+const EVERYDAY: [&str; 12] = [
+    "list",
+    "top",
+    "dsn",
+    "psql",
+    "edit-config",
+    "doctor",
+    "switchover",
+    "roll",
+    "backup",
+    "restore",
+    "explain",
+    "runbook",
+];
+
+/// The end of the short help.
+const MORE_HELP: &str = "\
+In trouble, start with `pgherdctl explain`. More help:
+  pgherdctl help            all commands, the common options and the exit codes
+  pgherdctl help COMMAND    the options of a command, with examples
+";
+
+/// The beginning of the whole help.
 const IN_TROUBLE: &str = "\
 In trouble? Start with:
   pgherdctl explain    who leads or why nobody does, and the commands that help
@@ -60,19 +83,30 @@ const NEIGHBOURS: [(&[&str], &str); 3] = [
 /// Width of the column with the names.
 const NAME_WIDTH: usize = 17;
 
-/// The template with which clap writes the help of the program.
+/// A heading, and below it these commands with their summaries.
+fn section(root: &clap::Command, heading: &str, names: &[&str]) -> String {
+    let header = root.get_styles().get_header();
+    let mut text = format!("\n{header}{heading}:{header:#}\n");
+    for command in names.iter().filter_map(|name| root.find_subcommand(name)) {
+        let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+        let aliases = command.get_visible_aliases().map(|alias| format!(" [alias: {alias}]")).collect::<String>();
+        let name = format!("  {:<NAME_WIDTH$}", command.get_name());
+        text += &(python::wrap(&(about + &aliases), 80, &name, &" ".repeat(NAME_WIDTH + 2)) + "\n");
+    }
+    text
+}
+
+/// Makes the program's help the short one, which fits on a screen of 24 lines.
+pub(crate) fn with_short_help(root: clap::Command) -> clap::Command {
+    let commands = section(&root, "Everyday commands", &EVERYDAY);
+    root.help_template(format!("{{about-with-newline}}\n{{usage-heading}} {{usage}}\n{commands}\n{MORE_HELP}"))
+}
+
+/// The template with which clap writes the whole help of the program. clap has only one list for all commands.
 pub(crate) fn help_template(root: &clap::Command) -> String {
     let header = root.get_styles().get_header();
     let mut text = format!("{IN_TROUBLE}\n{{about-with-newline}}\n{{usage-heading}} {{usage}}\n");
-    for (task, names) in COMMAND_GROUPS {
-        text += &format!("\n{header}{task}:{header:#}\n");
-        for command in names.iter().filter_map(|name| root.find_subcommand(name)) {
-            let about = command.get_about().map(ToString::to_string).unwrap_or_default();
-            let aliases = command.get_visible_aliases().map(|alias| format!(" [alias: {alias}]")).collect::<String>();
-            let name = format!("  {:<NAME_WIDTH$}", command.get_name());
-            text += &(python::wrap(&(about + &aliases), 80, &name, &" ".repeat(NAME_WIDTH + 2)) + "\n");
-        }
-    }
+    text.extend(COMMAND_GROUPS.map(|(task, names)| section(root, task, names)));
     text + &format!("\n{header}Options:{header:#}\n{{options}}{{after-help}}")
 }
 
@@ -104,5 +138,22 @@ mod tests {
         assert!(commands.contains("\n  explain          Explain ") && commands.contains("[alias: why]"), "{commands}");
         assert!(commands.starts_with("In trouble?"), "{commands}");
         assert!(options.contains("--dcs-url") && options.contains("Exit codes:"), "{options}");
+    }
+
+    #[test]
+    fn the_short_help_fits_on_a_screen_and_leads_to_the_rest() {
+        let help = |line: &str| {
+            let args = Vec::from_iter(line.split(' ').map(Into::into));
+            Cli::read(&args, Personality::Pgherdctl).unwrap_err().to_string()
+        };
+        for line in ["pgherdctl", "pgherdctl -h", "pgherdctl --help", "pgherdctl -c file --help"] {
+            let short = help(line);
+            assert!(short.lines().count() < 24 && short.lines().all(|line| line.len() <= 80), "{short}");
+            assert!(EVERYDAY.iter().all(|name| short.contains(&format!("\n  {name} "))), "{short}");
+            assert!(short.contains("pgherdctl help ") && !short.contains("reinit"), "{short}");
+        }
+        assert!(help("pgherdctl help").contains("\n  reinit "));
+        assert!(help("pgherdctl help reinit").contains("Examples:"));
+        assert!(help("pgherdctl reinit --help").contains("Examples:"));
     }
 }

@@ -73,7 +73,7 @@ pub enum Command {
     EditConfig(edit_config::EditConfigArgs),
     /// Show what has happened in a cluster, one line per event
     Events(events::EventsArgs),
-    /// Explain the state of the leader, of a member, or of a failover
+    /// Explain the leader, a member or a failover
     #[command(visible_alias = "why")]
     Explain(explain::ExplainArgs),
     /// Make a named member the leader, even if there is no leader now
@@ -132,7 +132,7 @@ pub enum Command {
     Remove(remove::RemoveArgs),
     /// Restart PostgreSQL of some members, now or later
     Restart(restart::RestartArgs),
-    /// Restart PostgreSQL wherever that is necessary, one member after the other
+    /// Apply updates and settings, one member after the other
     Roll(roll::RollArgs),
     /// Copy lost tables or a database from a backup into the running cluster
     Recover(recover::RecoverArgs),
@@ -151,7 +151,7 @@ pub enum Command {
     ShowConfig(show_config::ShowConfigArgs),
     /// Hand the leadership over to another member, now or later
     Switchover(switchover::SwitchoverArgs),
-    /// Show a cluster live, with keys for switchover, restart and pause
+    /// Show a cluster live, with keys for the common commands
     Top(top::TopArgs),
     /// Show the members of a cluster as a tree
     Topology(list::TopologyArgs),
