@@ -1,7 +1,7 @@
 //! Two sites, each a cluster with a DCS of its own: one accepts writes, and the other is its standby cluster.
 //!
 //! The record is a part of the dynamic configuration, so that one conditional write changes it together with
-//! `standby_cluster`. `docs/two_sites.md` has the rules and their guarantees.
+//! `standby_cluster`. `docs/two_sites_details.md` has the rules and their guarantees.
 
 use std::collections::BTreeMap;
 

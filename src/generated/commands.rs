@@ -4,7 +4,7 @@ use clap::Command;
 
 use pgherd_ctl::{COMMAND_GROUPS, Exit};
 
-/// The page of all commands, in the groups of `pgherdctl --help`.
+/// The page of all commands, in the groups of `pgherdctl help`.
 pub(super) fn page(mut ctl: Command, mut agent: Command) -> String {
     [&mut ctl, &mut agent].into_iter().for_each(Command::build);
     let mut text = "# All commands\n\nThe help of each command, as `--help` and the man pages show it.\n\n\
@@ -41,7 +41,7 @@ pub(super) fn exit_codes() -> String {
          `pgherdctl check` has those of a monitoring plugin: 0 OK, 1 WARNING, 2 CRITICAL, 3 UNKNOWN. As `patronictl`, \
          the program uses only 0, 1 and 2.\n\n\
          `pgherd` ends with 0 after a requested end, with 1 after an error, and with 2 if its arguments are wrong. \
-         [`init` and `join`](../hosts.md#three-hosts) also use 4, 7 and 8.\n"
+         [`init` and `join`](../hosts_details.md#what-the-hosts-need) also use 4, 7 and 8.\n"
     )
 }
 

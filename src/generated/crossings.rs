@@ -241,7 +241,7 @@ pub fn cell(operation: Operation, kind: ClusterKind) -> Cell {
 
 const NO_OWN_BACKUPS: Cell = refused(
     "the cluster that it follows makes the backups",
-    "Run it in the cluster that accepts the writes. [`clone`](../restore.md#create-a-new-cluster-from-a-backup) reads \
+    "Run it in the cluster that accepts the writes. [`clone`](../restore_details.md#create-a-new-cluster-from-a-backup) reads \
      the backups from the time when this one did.",
 );
 const TABLES_IN_GROUPS: Cell = refused(
@@ -272,7 +272,7 @@ const IN_THE_WRITER: Cell = refused("run it in site east", "Run it in the site t
 const PASSWORDS_OF_THE_PRIMARY: Cell = refused(
     "change them there",
     "The passwords come with the data of the primary cluster. Change them there, and replace the files here. For \
-     one command that covers both, [make them two sites](../two_sites.md#from-a-standby-cluster).",
+     one command that covers both, [make them two sites](../two_sites_details.md#from-a-standby-cluster).",
 );
 const PASSWORDS_BY_HAND: Cell =
     refused("by hand", "[Change the passwords by hand](../secrets.md#the-server-first), and replace the files.");

@@ -41,20 +41,51 @@ fn every_page_is_in_the_contents_under_its_title() {
     }
 }
 
+/// Builds the book, and starts a browser. Returns the book's address as the packages install it: without a web server.
+async fn open_book(dir: &Path) -> (Browser, String) {
+    let built = Command::new(Path::new(REPOSITORY).join("deploy/book")).arg(dir.join("book")).output().unwrap();
+    assert!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));
+    (Browser::start(&dir.join("profile")).await, format!("file://{}/book/", dir.display()))
+}
+
+async fn search(browser: &Browser, book: &str, words: &str) {
+    browser.send("/url", json!({"url": format!("{book}index.html?search={}", words.replace(' ', "+"))})).await;
+    browser.wait_for(&format!(" for '{words}'")).await;
+}
+
 #[tokio::test]
 async fn a_search_in_a_browser_finds_the_runbook() {
     let dir = tempfile::tempdir().unwrap();
-    let built = Command::new(Path::new(REPOSITORY).join("deploy/book")).arg(dir.path().join("book")).output().unwrap();
-    assert!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));
-    let browser = Browser::start(&dir.path().join("profile")).await;
-    // As the packages install it: without a web server.
-    let url = format!("file://{}/book/index.html?search=disk+full", dir.path().display());
-    browser.send("/url", json!({"url": url})).await;
-    browser.wait_for("search results for 'disk full'").await;
+    let (browser, book) = open_book(dir.path()).await;
+    search(&browser, &book, "disk full").await;
     browser.value("document.querySelector('#mdbook-searchresults a').click()").await;
     browser.wait_for("Other files or tables fill the disk").await;
     let page = browser.value("location.pathname").await;
     assert!(page.as_str().unwrap().ends_with("/runbooks/disk-full.html"), "{page}");
+}
+
+/// What users of other tools search for, and the page with the answer.
+const SEARCHES: [(&str, &str); 6] = [
+    ("split brain", "concepts"),
+    ("JDBC", "applications"),
+    ("point in time recovery", "restore"),
+    ("backup", "backups"),
+    ("Grafana", "monitoring"),
+    ("disaster recovery", "two_sites"),
+];
+
+#[tokio::test]
+async fn a_search_in_a_browser_has_the_answer_among_its_first_three_results() {
+    let dir = tempfile::tempdir().unwrap();
+    let (browser, book) = open_book(dir.path()).await;
+    let mut missed = Vec::new();
+    for (words, page) in SEARCHES {
+        search(&browser, &book, words).await;
+        let links = "[...document.querySelectorAll('#mdbook-searchresults a')].slice(0, 3).map(a => a.pathname).join()";
+        let found = browser.value(links).await.to_string();
+        missed.extend((!found.contains(&format!("/book/{page}.html"))).then(|| format!("{words}: {found}")));
+    }
+    assert!(missed.is_empty(), "{missed:#?}");
 }
 
 #[test]

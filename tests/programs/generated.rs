@@ -85,7 +85,7 @@ fn the_guide_lists_the_tested_backups() {
         format!("| {} | {} | yes | `backup {}` | yes | yes |\n", engine.title(), repository.title(), engine.check())
     };
     let table = HEAD.to_owned() + &backup_circles!(rows).map(row).concat();
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/restore.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/restore_details.md");
     let page = fs::read_to_string(&path).unwrap();
     let (before, rest) = page.split_once(HEAD).expect("the page has the table");
     let old: usize = rest.lines().take_while(|line| line.starts_with('|')).map(|line| line.len() + 1).sum();
@@ -93,5 +93,5 @@ fn the_guide_lists_the_tested_backups() {
     if std::env::var_os("UPDATE").is_some() {
         fs::write(&path, &expected).unwrap();
     }
-    assert!(fs::read_to_string(&path).unwrap() == expected, "run `make generated` and commit docs/restore.md");
+    assert!(fs::read_to_string(&path).unwrap() == expected, "run `make generated` and commit docs/restore_details.md");
 }

@@ -56,7 +56,7 @@ const INTRODUCTION: &str = "\
 # All conditions
 
 Everything that pgherd can find wrong with a cluster. This page is generated from the program.
-[Conditions](../answers.md#conditions) is the introduction. The agents publish the conditions with the alert
+[Conditions](../diagnosis.md#conditions) is the introduction. The agents publish the conditions with the alert
 `PgherdCondition` as the metric `pgherd_condition`. Only the commands have the facts for the others.
 ";
 

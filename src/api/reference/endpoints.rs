@@ -100,7 +100,7 @@ pub(super) fn describe(endpoint: Endpoint) -> RouteText {
             .query(bodies::EVENTS_QUERY)
             .returns(JSON_LINES)
             .statuses(&[OK, (400, "`from` is no number.")])
-            .see("Analysis and monitoring", "answers.md"),
+            .see("Diagnosis", "diagnosis.md"),
         Endpoint::PostgresLog => information("Messages about the server from PostgreSQL's log.")
             .details("They have the form of `GET /events`.")
             .query(bodies::LOG_QUERY)

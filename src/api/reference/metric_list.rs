@@ -16,7 +16,7 @@ const INTRODUCTION: &str = "\
 # All metrics
 
 Every metric that `GET /metrics` can contain. This page is generated from the program.
-[Monitoring](../load_balancers.md#monitoring) is the introduction.
+[Monitoring](../monitoring.md) is the introduction.
 
 Names that begin with `patroni_` are the same as Patroni's. If the meaning of a metric is a statement, its value is 1
 while that is true, and otherwise 0. WAL positions are in bytes.
@@ -77,7 +77,7 @@ fn examples() -> [(&'static str, &'static str, String); 8] {
         ),
         (
             "Fleets",
-            "Present in [a fleet](../fleet.md#health-checks) while PostgreSQL answers.",
+            "Present in [a fleet](../fleet_details.md#health-checks) while PostgreSQL answers.",
             metrics::fleet(&plain, 1.0),
         ),
     ]

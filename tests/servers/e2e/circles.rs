@@ -93,7 +93,7 @@ fn section(cluster: &Cluster, engine: Engine, place: &Place) -> Option<Value> {
         Engine::BarmanCloud => {
             program("barman-cloud-backup", "barman-cli-cloud")?;
             let Place::S3(store) = place else { panic!("barman-cloud needs an object store") };
-            let guide = include_str!("../../../docs/backups.md");
+            let guide = include_str!("../../../docs/backup_details.md");
             let commands = guide.split("```yaml\n").find(|example| example.contains("barman-cloud-backup")).unwrap();
             let commands = commands.split("```").next().unwrap();
             let to_store = format!("--endpoint-url http://127.0.0.1:{} s3://backups", store.plain);

@@ -234,7 +234,7 @@ async fn a_cluster_migrates_member_by_member_and_back() {
     let writer = Writer::start(&cluster).await;
     let (there, back) = page.split_at(page.find("## Back to Patroni").unwrap());
     let (mut renewed, mut changes) = run_page(&mut cluster, there, lasting);
-    let answers_path = path.with_file_name("answers.md");
+    let answers_path = path.with_file_name("diagnosis.md");
     let answers = run_page(&mut cluster, &fs::read_to_string(&answers_path).unwrap(), beginning);
     let rest = run_page(&mut cluster, back, lasting);
     diagnostics_work_with_patroni_members(&cluster, &AFTER_SWITCHOVERS);
