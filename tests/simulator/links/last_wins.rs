@@ -22,6 +22,8 @@ enum Flaw {
     /// A side sends commits that its standby lacks, as before PostgreSQL 17.
     SentEarly,
     NoFloor,
+    /// Only a key without a version gets a stamp above the floor.
+    FloorWithoutVersion,
     /// A comparison does not wait for the commits that have read the old floor.
     OpenCommitsUnseen,
     /// A comparison forgets versions before the older changes have arrived.
@@ -110,7 +112,8 @@ impl Model {
     fn stamp(&mut self, side: LinkSide, key: u64, deletes: bool) {
         let own = &self.sides[side].leader;
         let (seen, replaced) = (own.versions.get(&key).copied().unwrap_or(own.floor), own.rows.get(&key).copied());
-        let time = if self.has(Flaw::ClockOnly) { self.clock(side) } else { self.clock(side).max(seen / 2 + 1) };
+        let above = if self.has(Flaw::FloorWithoutVersion) { seen } else { seen.max(own.floor) };
+        let time = if self.has(Flaw::ClockOnly) { self.clock(side) } else { self.clock(side).max(above / 2 + 1) };
         let stamp = 2 * time + if self.has(Flaw::NoSideBit) { 0 } else { [0, 1][side] };
         let change = Change { key, value: (!deletes).then_some(self.step), replaced, stamp, seen, step: self.step };
         self.sides[side].open = (!deletes || replaced.is_some()).then_some(change);
@@ -241,6 +244,7 @@ fn each_simpler_rule_does_its_harm() {
         (Flaw::NoSideBit, Harm::Different),
         (Flaw::SentEarly, Harm::Different),
         (Flaw::NoFloor, Harm::Different),
+        (Flaw::FloorWithoutVersion, Harm::Different),
         (Flaw::OpenCommitsUnseen, Harm::Different),
         (Flaw::NoMarks, Harm::Different),
         (Flaw::NothingKept, Harm::LostValue),
