@@ -70,7 +70,7 @@ impl Switching<'_> {
         let why = match self.link.settings().compared {
             _ if self.terms.accept.contains(&Risk::Rows) => return Ok(()),
             Some(basis) if basis == self.link.basis().await? => return Ok(()),
-            Some(_) => "a side has changed its leader or its columns since the last comparison",
+            Some(_) => "a side has changed its leader, a column or the rights on one since the last comparison",
             None => "the sides are not known to be equal",
         };
         Err(LinkError::new(why).next(self.link.command("compare")))

@@ -185,11 +185,18 @@ impl Link<'_> {
     ) -> Result<Vec<LinkObstacle>, LinkError> {
         let (publisher, subscriber) = (self.on(from), self.server(from.other()));
         let exempt = text_array(subscriber.texts(&format!("{SUPERUSERS} OR rolbypassrls")).await?);
-        let (identities, is_both_ways) =
-            (self.identity_query(tables.values()), self.settings().is_both_ways.to_string());
-        let values =
-            [&relations(), &oids(tables.values()), &escape_literal(&self.object), &exempt, &identities, &is_both_ways];
-        let query = filled(include_str!("obstacles.sql"), &values.map(String::as_str));
+        let applies_as_owner =
+            subscriber.facts().await?.version >= APPLIES_AS_OWNER && !tables.values().any(|table| table.limits_owner);
+        let values = [
+            relations(),
+            oids(tables.values()),
+            escape_literal(&self.object),
+            exempt,
+            self.identity_query(tables.values()),
+            self.settings().is_both_ways.to_string(),
+            applies_as_owner.to_string(),
+        ];
+        let query = filled(include_str!("obstacles.sql"), &values.each_ref().map(String::as_str));
         let mut found: Vec<LinkObstacle> = publisher.rows(&query).await?;
         found.extend(self.code_obstacles(from, (from, tables)).await?);
         let names = BTreeMap::from_iter(tables.iter().map(|(name, table)| (table.oid, name)));

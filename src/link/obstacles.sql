@@ -1,5 +1,6 @@
 -- What keeps a database from being published. $1: relations.sql. $2: the OIDs of the tables. $3: the name of the slot.
 -- $4: the roles that pass row security on the subscriber. $5: identities.sql. $6: whether both sides write.
+-- $7: whether the subscriber applies the changes of each table as its owner.
 WITH RECURSIVE relations AS ($1), tables AS (SELECT * FROM relations WHERE oid = ANY ($2)),
 keys AS (
     SELECT t.oid, (indkey::int2[])[0:indnkeyatts - 1] AS key FROM tables t JOIN pg_index ON indrelid = t.oid
@@ -32,6 +33,12 @@ keys AS (
     UNION ALL SELECT oid, format('forces row security, so role %I cannot read all rows', current_user),
            'name a role in --from that has BYPASSRLS, and that no application uses'
         FROM tables WHERE relforcerowsecurity AND row_security_active(oid)
+    -- An owner needs no right to change rows that nobody may change.
+    UNION ALL SELECT oid, format('has an owner who has given up %s, and PostgreSQL applies its changes as that owner', string_agg(needed, ', ')),
+           'give it an owner who has these rights, and whom no application uses'
+        FROM tables, unnest('{SELECT,INSERT,UPDATE,DELETE,TRUNCATE}'::text[]) needed WHERE $7 AND NOT has_table_privilege(relowner, oid, needed)
+        AND (needed IN ('SELECT', 'INSERT') OR needed IN (SELECT privilege_type FROM aclexplode(relacl)
+            UNION SELECT privilege_type FROM pg_attribute, aclexplode(attacl) WHERE attrelid = oid AND grantee <> relowner)) GROUP BY oid
     UNION ALL SELECT t.oid, format('belongs to the superuser %I, so %I cannot publish it', rolname, current_user),
            format('ALTER TABLE %s OWNER TO %I', t.oid::regclass, current_user)
         FROM tables t JOIN pg_roles r ON r.oid = relowner WHERE rolsuper AND NOT pg_has_role(relowner, 'USAGE')

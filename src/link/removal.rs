@@ -97,8 +97,8 @@ pub async fn run(link: &Link<'_>, is_forced: bool) -> Result<Exit, LinkError> {
     let is_unused = matches!(turn.phase, LinkPhase::Creating | LinkPhase::Copying);
     if !is_forced {
         link.check_removal(&turn, found.is_ok()).await.map_err(|error| {
-            let next = format!("{}; or: {} --force", error.hint.clone().unwrap_or_default(), link.command("drop"));
-            error.next(next)
+            let (hint, forced) = (error.hint.clone().unwrap_or_default(), link.command("drop") + " --force");
+            if hint.ends_with(&forced) { error } else { error.next(format!("{hint}; or: {forced}")) }
         })?;
     }
     let back = if turn.writer == Target && !publishers.is_empty() { ", and with it the way back" } else { "" };

@@ -81,21 +81,20 @@ impl LinkTable {
     }
 }
 
-/// A role with the rights of a table's owner that passes row security. It must not outlast its transaction, so no
+/// A role with the rights of a table's owner that the table's own rules do not limit. It must not outlast its transaction, so no
 /// other session ever sees it.
 struct StandIn {
     name: String,
     creation: String,
+    removal: String,
 }
 
 impl StandIn {
-    /// `None`: the owner needs none.
-    fn of(table: &LinkTable) -> Option<Self> {
-        let name = table.limits_owner.then(|| format!("{PREFIX}stand_in_{}", random::short_id()))?;
-        Some(Self {
-            creation: format!("CREATE ROLE {name} BYPASSRLS IN ROLE {};", escape_identifier(&table.owner)),
-            name,
-        })
+    fn new(table: &LinkTable) -> Self {
+        let name = format!("{PREFIX}stand_in_{}", random::short_id());
+        let passes = if table.limits_owner { "BYPASSRLS" } else { "" };
+        let creation = format!("CREATE ROLE {name} {passes} IN ROLE {};", escape_identifier(&table.owner));
+        Self { creation, removal: format!("DROP ROLE {name}"), name }
     }
 }
 
@@ -116,8 +115,8 @@ impl LinkDatabase {
             );
             self.run(&create).await?;
         }
-        let stand_in =
-            StandIn::of(table).map(|it| format!("{} ALTER FUNCTION {function} OWNER TO {};", it.creation, it.name));
+        let stand_in = table.limits_owner.then(|| StandIn::new(table));
+        let stand_in = stand_in.map(|it| format!("{} ALTER FUNCTION {function} OWNER TO {};", it.creation, it.name));
         let begin = format!("BEGIN; {} SET TRANSACTION READ ONLY", stand_in.unwrap_or_default());
         Ok((begin, format!("SELECT * FROM {function}({})", escape_literal(query))))
     }
@@ -146,6 +145,26 @@ impl LinkDatabase {
             .await
     }
 
+    /// The role for [`Self::write`]. `None`: the owner itself may write all rows.
+    async fn writing_role(&self, table: &LinkTable) -> Result<Option<StandIn>, LinkError> {
+        const RIGHTS: &str = "SELECT, INSERT, DELETE";
+        let lacks_right = format!(
+            "SELECT FROM pg_class, unnest(string_to_array('{RIGHTS}', ', ')) needed \
+             WHERE oid = {} AND NOT has_table_privilege(relowner, oid, needed)",
+            table.oid
+        );
+        if !self.has(&lacks_right).await? {
+            return Ok(table.limits_owner.then(|| StandIn::new(table)));
+        }
+        // An owner who has given up a right can take it back, so its code gains nothing by that right.
+        let StandIn { name, creation, removal } = StandIn::new(table);
+        Ok(Some(StandIn {
+            creation: format!("{creation} GRANT {RIGHTS} ON {} TO {name};", table.sql()),
+            removal: format!("REVOKE {RIGHTS} ON {} FROM {name}; {removal}", table.sql()),
+            name,
+        }))
+    }
+
     /// Runs a statement that returns text as the table's owner, in the open transaction of a superuser. A refresh is a
     /// security-restricted operation, which can leave no trigger or cursor for the commit to run. The owner cannot
     /// name the view, because it may not use the schema. Another role than a superuser runs the statement itself.
@@ -154,8 +173,8 @@ impl LinkDatabase {
             return self.slowly(statement).await;
         }
         let view = "MATERIALIZED VIEW pgherd_link_repair.written";
-        let (creation, owner, removal) = match StandIn::of(table) {
-            Some(StandIn { name, creation }) => (creation, name.clone(), format!("DROP ROLE {name}")),
+        let (creation, owner, removal) = match self.writing_role(table).await? {
+            Some(StandIn { name, creation, removal }) => (creation, name, removal),
             None => (String::new(), escape_identifier(&table.owner), String::new()),
         };
         let statements = format!(

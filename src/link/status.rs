@@ -93,7 +93,13 @@ impl Link<'_> {
         };
         // A part that is made again by hand skips changes.
         self.record_comparison(None).await?;
-        Err(LinkError::new(lost).next(format!("the link cannot go on: {}", self.command("drop"))))
+        let next = match self.settings().is_both_ways {
+            true => {
+                format!("the link cannot go on, and each side keeps its own rows: {} --force", self.command("drop"))
+            }
+            false => format!("the link cannot go on: {}", self.command("drop")),
+        };
+        Err(LinkError::new(lost).next(next))
     }
 
     /// Fails with the cause if it is known why the changes of this side cannot be applied.

@@ -71,7 +71,12 @@ BEGIN
             WHEN SQLSTATE 'PH001' THEN refusal := NULL;
             WHEN unique_violation OR exclusion_violation THEN refusal := SQLERRM;
             -- The owner of a table that only grows may have given up the right to overwrite a row.
-            WHEN insufficient_privilege THEN IF present IS NULL OR refusal IS NOT NULL THEN RAISE; END IF; refusal := SQLERRM;
+            WHEN insufficient_privilege THEN
+                IF present IS NULL OR refusal IS NOT NULL THEN
+                    RAISE insufficient_privilege USING MESSAGE = format(
+                        '%s; role %I applies this change, so it needs the rights to read and write %s', SQLERRM, current_user, NEW.relation);
+                END IF;
+                refusal := SQLERRM;
         END;
     END LOOP;
     IF refusal IS NOT NULL THEN

@@ -79,6 +79,18 @@ async fn a_repair_keeps_one_side_and_the_other_rows_of_both_transactions() {
         demo.assert_rows(sides[0].sql(&found), format!("{remains}|{}", 2 * round + 2));
     }
     add_tables(demo, &sides).await;
+    lose_slot(demo, &sides).await;
+}
+
+/// A link with two writers that has lost a slot can only be dropped by force, and says so.
+async fn lose_slot(demo: &Cluster, sides: &[Database; 2]) {
+    sides[1].with("dbname=postgres").sql("DROP DATABASE shop WITH (FORCE)");
+    link(demo, "create shop --from-context west --both-ways --yes --accept sequences --accept large-objects", 0, &[]);
+    sides[1].sql("ALTER SUBSCRIPTION pgherd_shop DISABLE");
+    let drop_slot = "SELECT pg_drop_replication_slot('pgherd_shop')";
+    demo.until("an unused slot", LONG, async || sides[0].attempt(drop_slot).is_ok()).await;
+    link(demo, "list", 1, &["west has lost the slot", "link drop demo shop --force"]);
+    link(demo, "drop shop --force", 0, &["on one side only"]);
 }
 
 /// New tables with rows on either side, and a conflict in one that the other refers to.

@@ -140,12 +140,21 @@ async fn name_what_differs(demo: &Cluster, sides: &[Database; 2]) {
     link(demo, "compare shop", 1, &["public.orders: 2 different"]);
     link(demo, "repair shop --keep west --yes", 0, &[]);
     link(demo, "list", 0, &[]);
-    sides[0].sql(
-        "ALTER TABLE items DISABLE TRIGGER ALL; DELETE FROM items WHERE id = 15; ALTER TABLE items ENABLE TRIGGER ALL",
-    );
-    link(demo, "list", 1, &["trigger is missing, disabled or outdated on public.items"]);
+    for (table, rows) in [("items", "id = 15"), ("audit", "true")] {
+        let delete = format!("DELETE FROM {table} WHERE {rows}");
+        sides[0]
+            .sql(&format!("ALTER TABLE {table} DISABLE TRIGGER ALL; {delete}; ALTER TABLE {table} ENABLE TRIGGER ALL"));
+    }
+    link(demo, "list", 1, &["trigger is missing, disabled or outdated on", "public.audit", "public.items"]);
     link(demo, "refresh shop --yes", 0, &["may have different rows"]);
-    link(demo, "repair shop --keep west --yes", 0, &["Repaired 1 row"]);
+    link(demo, "repair shop --keep west --yes", 0, &["Repaired 2 rows"]);
+    assert!(sides[1].with("user=app").attempt("DELETE FROM audit").unwrap_err().contains("permission denied"));
+    sides.iter().for_each(|side| drop(side.sql("ALTER TABLE part OWNER TO clerk")));
+    sides[0].sql("INSERT INTO part VALUES (60)");
+    let advice = "role app applies this change, so it needs the rights to read and write public.part";
+    demo.until("the role that lacks rights", LONG, async || (0..2).any(|i| demo.count_in_log(i, advice) > 0)).await;
+    sides.iter().for_each(|side| drop(side.sql("ALTER TABLE part OWNER TO app")));
+    until_equal(demo, sides, "part").await;
 }
 
 async fn follow_the_schema(demo: &Cluster, sides: &[Database; 2]) {

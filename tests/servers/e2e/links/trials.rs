@@ -17,6 +17,33 @@ const USERS: [(&str, &str); 5] = [
     ("typed", "(i fine PRIMARY KEY)"),
 ];
 
+/// A change of the rights on a table of `app`, and the rights that its owner then lacks for the link.
+const RIGHTS: [(&str, &str); 5] = [
+    ("REVOKE INSERT ON NAME FROM app", "INSERT"),
+    ("REVOKE SELECT ON NAME FROM app", "SELECT"),
+    ("REVOKE ALL ON NAME FROM app; GRANT SELECT, INSERT ON NAME TO app", ""),
+    ("REVOKE DELETE, TRUNCATE ON NAME FROM app; GRANT DELETE ON NAME TO pg_monitor", "DELETE"),
+    ("REVOKE UPDATE ON NAME FROM app; GRANT UPDATE (i) ON NAME TO PUBLIC", "UPDATE"),
+];
+
+fn try_rights_of_owners(it: &Move) {
+    it.old.sql("CREATE SCHEMA rights AUTHORIZATION app");
+    for (index, (change, _)) in RIGHTS.iter().enumerate() {
+        let statements = format!("SET ROLE app; CREATE TABLE NAME (i int PRIMARY KEY); {change}");
+        it.old.sql(&statements.replace("NAME", &format!("rights.t{index}")));
+    }
+    let refused = it.link("create shop SOURCE --yes", 1, &[]);
+    for (index, (change, lacking)) in RIGHTS.iter().enumerate() {
+        let said = refused.split_once(&format!("rights.t{index} has an owner who has given up "));
+        assert_eq!(
+            said.and_then(|(_, rest)| rest.split(", and").next()).unwrap_or(""),
+            *lacking,
+            "{change}: {refused}"
+        );
+    }
+    it.old.sql("DROP SCHEMA rights CASCADE");
+}
+
 fn try_creation(it: &Move) {
     let tables = USERS.map(|(name, columns)| format!("CREATE TABLE {name} {columns}; INSERT INTO {name} VALUES (1);"));
     it.old.sql(&format!(
@@ -64,6 +91,7 @@ async fn try_cutover(it: &Move) {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_checks_find_what_would_fail_later() {
     let Some(mut it) = Move::start(17, 1, "SUPERUSER", ORDERS).await else { return };
+    try_rights_of_owners(&it);
     try_creation(&it);
     try_cutover(&it).await;
     it.server = None;
