@@ -310,6 +310,12 @@ impl Installation {
         programs.filter(|directory| directory.join(self.program_name("postgres")).is_file())
     }
 
+    /// Whether the server among [these programs](Self::earlier_programs) starts. It may have lost a library.
+    pub async fn can_run_earlier(&self, major: u32) -> bool {
+        let Some(directory) = self.earlier_programs(major) else { return false };
+        programs::server_version(&directory.join(self.program_name("postgres"))).await.is_ok()
+    }
+
     /// The directory of the programs if none is configured. It is looked up once for each major version of the data
     /// directory.
     fn bin_dir(&self) -> Option<PathBuf> {

@@ -180,16 +180,21 @@ fn read_disk(installation: &Installation, slots: Vec<WalSlot>) -> ServerHealth {
     let installed = Handle::current().block_on(installation.programs_version()).ok();
     let present = major.map_or(0, |major| major / 10_000);
     let is_installed = |version: &u32| major_upgrade::find_programs(installation, version * 10_000).is_some();
-    let is_left = |version: &u32| installation.earlier_programs(version * 10_000).is_some();
     let upgrade = installation.config().upgrade.clone().filter(|upgrade| upgrade.back_to.is_none());
     let old_data = upgrade.as_ref().and_then(|it| major_upgrade::find_old_data(&installation.data_dir(), &it.from_id));
+    let old_major = old_data.as_ref().and_then(|old| version::of_data_dir(Path::new(&old.path)));
+    // Only the member with the old data pays for a process: without its server, the way back has no leader.
+    let is_left = |version: &u32| match version * 10_000 {
+        major if Some(major) == old_major => Handle::current().block_on(installation.can_run_earlier(major)),
+        major => installation.earlier_programs(major).is_some(),
+    };
     ServerHealth {
         free_bytes: free_bytes(&wal_dir),
         installed_version: installed.filter(|installed| major == Some(version::major(*installed))),
         later_versions: Some((present + 1..LATEST_MAJOR).filter(is_installed).collect()),
         earlier_versions: upgrade.map(|upgrade| (1..upgrade.version).filter(is_left).collect()),
         slots: slots.into_iter().map(|slot| with_age(&wal_dir, slot)).collect(),
-        old_version: old_data.as_ref().and_then(|old| version::of_data_dir(Path::new(&old.path))).map(|it| it / 10_000),
+        old_version: old_major.map(|major| major / 10_000),
         old_data,
         ..ServerHealth::default()
     }

@@ -239,8 +239,9 @@ pub(crate) fn way_back(
     }
     let lacking = without_old_programs(reports, home);
     if let Some((version, _)) = lacking.as_ref().filter(|(_, names)| names.contains(&home.as_str())) {
-        let error = CtlError::new(format!("{home} has the data from before the upgrade, but not PostgreSQL {version}"));
-        return Err(error.next("install it there, beside the programs that it uses now"));
+        let error =
+            CtlError::new(format!("{home} has the data from before the upgrade, but cannot run PostgreSQL {version}"));
+        return Err(error.next("install it there with its libraries, beside the programs that it uses now"));
     }
     let lost = "Everything written since then";
     let state = match upgrade.old_end {
@@ -394,7 +395,7 @@ mod tests {
                 [Some(vec![14]), Some(vec![13])],
                 "until PostgreSQL 14 is installed beside the programs that they use now: b.",
             ),
-            ([Some(vec![13]), Some(vec![14])], "a has the data from before the upgrade, but not PostgreSQL 14"),
+            ([Some(vec![13]), Some(vec![14])], "a has the data from before the upgrade, but cannot run PostgreSQL 14"),
         ] {
             let report = |(name, earlier_versions): (&str, _)| {
                 let old_data =

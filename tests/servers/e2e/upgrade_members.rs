@@ -321,6 +321,9 @@ async fn a_failover_ends_a_way_back_whose_old_data_are_lost() {
     let Some((mut cluster, leader)) = started(2, 17, 18).await else { return };
     assert_says(&run(&cluster, &[UPGRADE.as_slice(), &["--without-rehearsal"]].concat()), 0, &[]);
     cluster.sql(leader, "CREATE TABLE since AS SELECT 7").await.unwrap();
+    fs::remove_file(cluster.path("pg17/bin")).unwrap();
+    cluster.wrap_program(&programs(17).unwrap(), "pg17/bin", "postgres", "#!/bin/sh\nexit 127");
+    assert_says(&run(&cluster, &["upgrade", "--back", "--confirm", "e2e"]), 1, &["cannot run PostgreSQL 17"]);
     cluster.terminate_agent(1 - leader, LONG);
     cluster.patch_config(leader, &json!({"upgrade": {"back_to": format!("n{}", 1 - leader)}})).await;
     cluster.until("no leader", LONG, async || cluster.leader_lease().is_none()).await;
