@@ -192,7 +192,8 @@ impl Order {
                 agent(order.command(), &[Claim::Shards, Passwords], None)
             }
             Self::MoveShards(order) => agent(order.command(), &[Claim::Shards], None),
-            Self::SwitchSite { .. } => agent("switchover --site", &[Members], None),
+            // The former writer could not follow with the password that it has.
+            Self::SwitchSite { .. } => agent("switchover --site", &[Members, Passwords], None),
             Self::TakeOver { .. } => agent("failover --site", &[], None),
             Self::Roll => client("roll", &[Members]),
             Self::RotatePassword => client("rotate", &[Passwords]),

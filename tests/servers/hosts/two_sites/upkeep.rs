@@ -1,6 +1,7 @@
 //! The other commands in a cluster with two sites.
 
 use pgherd::ctl::conditions::two_sites::SITE_DISOWNED;
+use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use super::fixture::{EAST, Sites, WEST, with_sites, with_sites_of};
@@ -157,12 +158,17 @@ fn a_password_is_rotated_only_when_the_other_site_has_it() {
             let rotate = |option: &str, within: &str| {
                 let args = ["rotate", user, "--force", "--within", within, option, east.to_str().unwrap()];
                 let mut command = sites.lab.ctl_command(0, &args);
-                command.env("PGUSER", "postgres").env("PGPASSWORD", sites.lab.password(0).trim()).output().unwrap()
+                command.env("PGUSER", "postgres").env("PGPASSWORD", sites.lab.password(0).trim());
+                command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
             };
-            let partly = rotate("--generate-into", "6");
+            let (old, rotation) = (std::fs::read(&east).unwrap(), rotate("--generate-into", "6"));
+            sites.until("the new password", PAUSE, || std::fs::read(&east).unwrap() != old);
+            let refused = sites.lab.ctl(0, &["switchover", "--site", "west", "--yes"]);
+            assert!(!refused.status.success() && text(&refused).contains("is going on"), "{user}: {refused:?}");
+            let partly = rotation.wait_with_output().unwrap();
             assert!(partly.status.code() == Some(9) && text(&partly).contains("host4: "), "{user}: {partly:?}");
             std::fs::write(west, std::fs::read(&east).unwrap()).unwrap();
-            let done = rotate("--new-password-file", "60");
+            let done = rotate("--new-password-file", "60").wait_with_output().unwrap();
             assert!(done.status.success(), "{user}: {done:?}");
         }
     });
