@@ -77,7 +77,9 @@ fn stream(facts: &Facts<'_>, part: &Part, row: &Row, found: &mut Found) {
     // A standby that cannot connect may still replay WAL from the archive.
     let is_cut_off =
         row.report.connecting_since.is_some() && matches!(row.state.as_str(), "running" | "in archive recovery");
-    if (is_idle || is_cut_off) && row.role.is_leader() {
+    if is_idle && row.is_undemoted {
+        raise(UPSTREAM_LOST, format!("{name} is to follow another cluster, but is still a primary"), failure);
+    } else if (is_idle || is_cut_off) && row.role.is_leader() {
         raise(UPSTREAM_LOST, format!("{name} receives nothing from the cluster that it follows"), failure);
     } else if is_cut_off {
         raise(REPLICA_NOT_STREAMING, format!("{name} cannot connect to its upstream"), failure);

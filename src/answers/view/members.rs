@@ -156,6 +156,8 @@ pub struct Row {
     pub claims_primary: bool,
     /// Whether it has confirmed that; only known if the command has asked it.
     pub is_second_primary: bool,
+    /// Whether it leads a standby cluster, and its key says that it still runs a primary.
+    pub is_undemoted: bool,
     /// How much more WAL the stopped server has than every running one, in bytes.
     pub surplus_wal: Option<u64>,
     /// The settings that wait for a restart: name, old and new value.
@@ -339,6 +341,7 @@ fn row(member: &Member, cluster: &ClusterView, mode: Mode) -> Row {
             && member.role() == Some(Role::Primary)
             && member.is_running(),
         is_second_primary: false,
+        is_undemoted: role == ShownRole::StandbyLeader && member.role() == Some(Role::Primary) && member.is_running(),
         has_no_data: member.role() == Some(Role::Uninitialized),
         surplus_wal: surplus(cluster, member),
         is_pending_restart: member.data.get("pending_restart").is_some_and(is_truthy),

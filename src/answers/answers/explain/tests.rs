@@ -67,7 +67,9 @@ fn only_a_leader_that_works_is_said_to_take_writes() {
     let refuses = streaming().member_field("a", "turns_away", json!("FATAL: sorry, too many clients already"));
     assert!(answer(refuses).contains("has an outage: a refuses connections"));
     assert!(answer(streaming().member_field("a", "write_obstacles", json!(null))).ends_with("writes were not tried"));
-    let alone = set(streaming(), "standby_cluster", json!({"host": "10.1.0.5"}));
+    let ordered = set(streaming(), "standby_cluster", json!({"host": "10.1.0.5"}));
+    assert!(answer(ordered.clone()).ends_with("a is to follow another cluster, but is still a primary"));
+    let alone = ordered.member_field("a", "role", json!("standby_leader"));
     assert!(answer(alone.clone()).ends_with("but a receives nothing from the cluster that it follows"));
     let follows = alone.member_field("a", "replication_state", json!("streaming"));
     assert!(answer(follows).ends_with("which follows another cluster"));
