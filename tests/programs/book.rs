@@ -65,8 +65,10 @@ async fn a_search_in_a_browser_finds_the_runbook() {
 }
 
 /// What users of other tools search for, and the page with the answer.
-const SEARCHES: [(&str, &str); 6] = [
-    ("split brain", "concepts"),
+const SEARCHES: [(&str, &str); 8] = [
+    ("split brain scenario", "concepts"),
+    ("add new node", "questions"),
+    ("change pg_hba.conf", "questions"),
     ("JDBC", "applications"),
     ("point in time recovery", "restore"),
     ("backup", "backups"),
