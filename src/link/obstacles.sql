@@ -5,6 +5,9 @@ WITH RECURSIVE relations AS ($1), tables AS (SELECT * FROM relations WHERE oid =
 keys AS (
     SELECT t.oid, (indkey::int2[])[0:indnkeyatts - 1] AS key FROM tables t JOIN pg_index ON indrelid = t.oid
     WHERE indisvalid AND indimmediate AND CASE relreplident WHEN 'i' THEN indisreplident WHEN 'n' THEN false ELSE indisprimary END
+), parents (relation, parent) AS (
+    -- A statement on a parent changes the rows of its children, whatever the rights on these are.
+    SELECT oid, oid FROM tables UNION SELECT relation, inhparent FROM parents JOIN pg_inherits ON inhrelid = parent
 ), compared (relation, attname, type) AS (
     -- Without a key, the subscriber compares all columns, and so all their parts.
     SELECT t.oid, attname, atttypid FROM tables t JOIN pg_attribute ON attrelid = t.oid
@@ -35,10 +38,11 @@ keys AS (
         FROM tables WHERE relforcerowsecurity AND row_security_active(oid)
     -- An owner needs no right to change rows that nobody may change.
     UNION ALL SELECT oid, format('has an owner who has given up %s, and PostgreSQL applies its changes as that owner', string_agg(needed, ', ')),
-           'give it an owner who has these rights, and whom no application uses'
-        FROM tables, unnest('{SELECT,INSERT,UPDATE,DELETE,TRUNCATE}'::text[]) needed WHERE $7 AND NOT has_table_privilege(relowner, oid, needed)
-        AND (needed IN ('SELECT', 'INSERT') OR needed IN (SELECT privilege_type FROM aclexplode(relacl)
-            UNION SELECT privilege_type FROM pg_attribute, aclexplode(attacl) WHERE attrelid = oid AND grantee <> relowner)) GROUP BY oid
+           format('give it an owner whom no application uses: ALTER TABLE %s OWNER TO keeper; GRANT ALL ON %s TO keeper', oid::regclass, oid::regclass)
+        FROM tables t, unnest('{SELECT,INSERT,UPDATE,DELETE,TRUNCATE}'::text[]) needed WHERE $7 AND NOT has_table_privilege(relowner, oid, needed)
+        AND (needed IN ('SELECT', 'INSERT') OR EXISTS (SELECT FROM parents JOIN pg_class c ON c.oid = parent WHERE relation = t.oid AND needed IN (
+            SELECT privilege_type FROM aclexplode(coalesce(c.relacl, acldefault('r', c.relowner)))
+            UNION SELECT privilege_type FROM pg_attribute, aclexplode(attacl) WHERE attrelid = c.oid AND grantee <> t.relowner))) GROUP BY oid
     UNION ALL SELECT t.oid, format('belongs to the superuser %I, so %I cannot publish it', rolname, current_user),
            format('ALTER TABLE %s OWNER TO %I', t.oid::regclass, current_user)
         FROM tables t JOIN pg_roles r ON r.oid = relowner WHERE rolsuper AND NOT pg_has_role(relowner, 'USAGE')

@@ -18,12 +18,21 @@ const USERS: [(&str, &str); 5] = [
 ];
 
 /// A change of the rights on a table of `app`, and the rights that its owner then lacks for the link.
-const RIGHTS: [(&str, &str); 5] = [
+const RIGHTS: [(&str, &str); 7] = [
     ("REVOKE INSERT ON NAME FROM app", "INSERT"),
     ("REVOKE SELECT ON NAME FROM app", "SELECT"),
     ("REVOKE ALL ON NAME FROM app; GRANT SELECT, INSERT ON NAME TO app", ""),
     ("REVOKE DELETE, TRUNCATE ON NAME FROM app; GRANT DELETE ON NAME TO pg_monitor", "DELETE"),
     ("REVOKE UPDATE ON NAME FROM app; GRANT UPDATE (i) ON NAME TO PUBLIC", "UPDATE"),
+    (
+        "CREATE TABLE NAME_all (i int PRIMARY KEY); ALTER TABLE NAME INHERIT NAME_all; REVOKE DELETE ON NAME FROM app",
+        "DELETE",
+    ),
+    (
+        "CREATE TABLE NAME_all (i int PRIMARY KEY) PARTITION BY LIST (i); ALTER TABLE NAME_all ATTACH PARTITION NAME DEFAULT; \
+         REVOKE UPDATE, DELETE ON NAME FROM app; REVOKE DELETE ON NAME_all FROM app",
+        "UPDATE",
+    ),
 ];
 
 fn try_rights_of_owners(it: &Move) {
