@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
+use super::claims;
 use super::cluster_session::ClusterSession;
 use super::handover::ConsumerArgs;
 use super::operation::{self, FollowedRun};
@@ -19,7 +20,7 @@ use crate::{CtlError, Exit};
 use pgherd_answers::answers::consumers::Consumers;
 use pgherd_answers::answers::{balancers, two_sites};
 use pgherd_answers::view::{ClusterTiming, Groups, ServerReports, bytes, span};
-use pgherd_cluster::operations::order::{Order, OrderTerms};
+use pgherd_cluster::operations::order::{Claim, Order, OrderTerms};
 use pgherd_cluster::sites::SiteRecord;
 use pgherd_cluster::sites::conditions::Sites;
 use pgherd_cluster::sites::contact::{SiteOrderKind, SiteState};
@@ -118,6 +119,8 @@ impl<'a> WriterCommand<'a> {
         if let Some(why) = refused.or_else(|| unreadiness(&state).filter(|_| is_final)) {
             return Err(Self::unchanged(why).next(format!("pgherdctl explain {}", session.cluster)));
         }
+        // The writer's leader checks that, too, but a dry run does not reach it.
+        claims::check(session, Claim::Passwords, self.is_forced).await?;
         self.check_consumers(writer, consumers).await?;
         let mut addresses = BTreeSet::from_iter(poolers.addresses(&self.view));
         match &far {

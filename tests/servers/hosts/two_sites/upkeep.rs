@@ -153,7 +153,7 @@ fn a_password_is_rotated_only_when_the_other_site_has_it() {
         sites.succeeds(WEST, &["edit-config", "-s", "standby_cluster.recovery_min_apply_delay=3s", "--force"]);
         sites.until("delay", PAUSE, || sites.query(3, "SHOW recovery_min_apply_delay") == "3s\n");
         // The agents log in as the superuser by `peer`.
-        for user in ["replication", "rewind", "superuser"] {
+        for (user, option) in [("replication", "--yes"), ("rewind", "--dry-run"), ("superuser", "--yes")] {
             let [east, west] = [0, 3].map(|host| sites.lab.dir(host).join("secrets/demo").join(user));
             let rotate = |option: &str, within: &str| {
                 let args = ["rotate", user, "--force", "--within", within, option, east.to_str().unwrap()];
@@ -163,7 +163,7 @@ fn a_password_is_rotated_only_when_the_other_site_has_it() {
             };
             let (old, rotation) = (std::fs::read(&east).unwrap(), rotate("--generate-into", "6"));
             sites.until("the new password", PAUSE, || std::fs::read(&east).unwrap() != old);
-            let refused = sites.lab.ctl(0, &["switchover", "--site", "west", "--yes"]);
+            let refused = sites.lab.ctl(0, &["switchover", "--site", "west", option]);
             assert!(!refused.status.success() && text(&refused).contains("is going on"), "{user}: {refused:?}");
             let partly = rotation.wait_with_output().unwrap();
             assert!(partly.status.code() == Some(9) && text(&partly).contains("host4: "), "{user}: {partly:?}");
