@@ -26,10 +26,11 @@ pub(super) struct Round {
     pub(super) per_try: Duration,
 }
 
-/// Divides `remaining` so that each try gets at least `min_try_time`, as Patroni does (`patroni/dcs/etcd.py`): three
-/// tries on a single endpoint, two on each of two, one on each of more.
+/// Divides `remaining` so that each try gets about `min_try_time` or more, as Patroni does (`patroni/dcs/etcd.py`):
+/// three tries on a single endpoint, two on each of two, one on each of more. The number of endpoints is rounded, so
+/// that a silent one does not get all of nearly two shares.
 pub(super) fn round(remaining: Duration, endpoints: usize, min_try_time: Duration) -> Round {
-    let most = remaining.as_nanos() / min_try_time.as_nanos().max(1);
+    let most = (remaining + min_try_time / 2).as_nanos() / min_try_time.as_nanos().max(1);
     let endpoints = endpoints.min(usize::try_from(most).unwrap_or(usize::MAX)).max(1);
     let share = remaining / u32::try_from(endpoints).unwrap_or(u32::MAX);
     let wanted = match endpoints {
@@ -60,13 +61,14 @@ mod tests {
     }
 
     #[test]
-    fn every_try_gets_at_least_a_second() {
+    fn every_try_gets_about_a_second_or_more() {
         assert_eq!(rounds(10, 1), (1, 3, 3333));
         assert_eq!(rounds(10, 2), (2, 2, 2500));
         assert_eq!(rounds(10, 3), (3, 1, 3333));
         assert_eq!(rounds(3, 5), (3, 1, 1000));
         assert_eq!(rounds(3, 2), (2, 1, 1500));
         assert_eq!(rounds(2, 1), (1, 2, 1000));
+        assert_eq!(round(Duration::from_millis(1990), 3, MIN_TRY_TIME).endpoints, 2);
         assert_eq!(rounds(0, 0), (1, 1, 0));
     }
 
@@ -78,7 +80,7 @@ mod tests {
         let remaining = Duration::from_millis(990);
         assert!(remaining > short, "time is left for a second request");
         let shared = round(remaining, 3, short);
-        assert_eq!((shared.endpoints, shared.tries, shared.per_try.as_millis()), (2, 1, 495));
+        assert_eq!((shared.endpoints, shared.tries, shared.per_try.as_millis()), (3, 1, 330));
     }
 
     #[test]

@@ -199,6 +199,7 @@ impl ForecastInput<'_> {
             fenced: None,
             other_site: None,
             served_ago_ms: None,
+            awaits_dcs_until_ms: None,
             handover: Handover::default(),
             task: None,
             ended: None,

@@ -57,6 +57,9 @@ pub struct LeaderHealth {
     /// When the members were last asked to let this one lead without the DCS, monotonic.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub asked_failsafe_ms: Option<u64>,
+    /// The last renewal has failed, and the primary goes on with the rest of its lease.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub awaits_dcs: bool,
 }
 
 /// What the leader has noted when its server last worked as a primary.

@@ -38,6 +38,10 @@ pub struct Observation {
     /// How long this member's lease is certainly valid, on the monotonic clock: counted from before the last successful
     /// renewal was sent. `None`: this member does not hold the leader key.
     pub leads_until_ms: Option<u64>,
+    /// The last moment at which a primary without the DCS can begin a fast shutdown that neither the deadline of its
+    /// lease nor the watchdog interrupts, on the monotonic clock. `None`: there is no deadline.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub awaits_dcs_until_ms: Option<u64>,
     /// The last renewal of the leader key, by any member. `None`: the DCS never ends a lease before its time, or the
     /// last leader has released the key.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -182,6 +182,7 @@ lines! {
     CannotBePrimaryInStandbyCluster => "cannot be a real primary in a standby cluster",
     CannotLeadStandbyClusterAsPrimary => "cannot be a real primary in standby cluster",
     ContinueFollowingOldStandbyLeader => "continue following the old known standby leader",
+    ContinueWhileLeaseRuns => "continue to run as a leader while the lease runs, and try the DCS again",
     ContinueInFailsafe => "continue to run as a leader because failsafe mode is enabled and all members are accessible",
     ContinueAsPrimaryAfterFailedUpdate => "continue to run as primary after failing to update leader lock in DCS",
     ContinueAsPrimaryWithoutLock => "continue to run as primary without lock",

@@ -73,6 +73,7 @@ pub(super) fn scenario(me: &str, view: ClusterView) -> Scenario {
         fenced: None,
         other_site: None,
         served_ago_ms: None,
+        awaits_dcs_until_ms: None,
         handover: Handover::default(),
         task: None,
         ended: None,

@@ -16,6 +16,7 @@ mod failure;
 mod file_check;
 mod files;
 mod follow;
+mod held_senders;
 mod hot_pages;
 mod last_words;
 mod log_tail;

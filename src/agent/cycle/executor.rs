@@ -31,11 +31,11 @@ use crate::fencing::watchdog::Watchdog;
 use crate::fencing::witnesses::Witnesses;
 use crate::ports::Ports;
 use crate::shared_state::SharedState;
-use leader_probe::LeaderProbe;
+use silent_members::SilentMembers;
 
-mod leader_probe;
 mod leadership;
 mod observe;
+mod silent_members;
 mod witnessed;
 mod writes;
 
@@ -93,7 +93,7 @@ pub(crate) struct Executor {
     stored_urls: MemberUrls,
     /// The last change of the leader is being recorded.
     recording: Option<JoinHandle<()>>,
-    leader_probe: LeaderProbe,
+    silent_members: SilentMembers,
 }
 
 impl Executor {
@@ -124,7 +124,7 @@ impl Executor {
             has_stored_term: true,
             stored_urls: MemberUrls::default(),
             recording: None,
-            leader_probe: LeaderProbe::default(),
+            silent_members: SilentMembers::default(),
         }
     }
 

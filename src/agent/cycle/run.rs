@@ -254,6 +254,7 @@ impl Runner {
             instance,
             backup: executor.shared.read(|state| state.backup.clone()),
             leads_until_ms: None,
+            awaits_dcs_until_ms: None,
             last_renewal: None,
             fenced: fence.as_ref().map(|epoch| epoch.leader.clone()),
             other_site: None,
@@ -320,6 +321,7 @@ impl Runner {
         });
         seen.other_site = shared.sites.contact();
         seen.leads_until_ms = self.executor.lease.leads_until().map(|until| self.to_ms(until));
+        seen.awaits_dcs_until_ms = self.executor.awaits_dcs_until().map(|until| self.to_ms(until));
         seen.handover = self.executor.witnesses.as_ref().map(|witnesses| witnesses.handover()).unwrap_or_default();
         seen.last_renewal = self
             .executor
@@ -382,7 +384,6 @@ impl Runner {
         let unable_from = unable_from.and_then(|ms| self.began.checked_add(Duration::from_millis(ms)));
         let (absent, fast_failover) = (self.absent(seen), executor.witnesses.as_ref().and_then(|it| it.report()));
         let watchdog_works = executor.watchdog.works(settings, executor.lease.leads() && !settings.pause);
-        let awaits_stream = seen.instance.monitor.as_ref().is_some_and(Monitor::awaits_stream);
         let awaits_upstream = seen.instance.monitor.as_ref().is_some_and(Monitor::awaits_upstream);
         executor.shared.update(|state| {
             state.unable_from = unable_from;
@@ -411,9 +412,8 @@ impl Runner {
         if settings.pause || !self.may_lead(seen) {
             executor.disarm(seen).await;
         }
-        let leader = seen.view().and_then(|view| view.member(view.leader_name()?));
-        if let Some(leader) = leader.filter(|_| self.is_following && awaits_stream) {
-            self.executor.probe_leader(leader);
+        if self.is_following {
+            self.executor.probe_suspects(seen);
         }
     }
 

@@ -141,6 +141,13 @@ impl Watchdog {
         self.state.lock().device.is_some()
     }
 
+    /// The timeout of the device, if one is armed.
+    pub(crate) fn timeout(&self) -> Option<Duration> {
+        let state = self.state.lock();
+        let seconds = state.device.as_ref().and(state.plan.as_ref())?.timeout;
+        Some(Duration::from_secs(u64::try_from(seconds).unwrap_or(0)))
+    }
+
     /// Whether the device is armed, or, unless that `is_needed` now, could be. `None`: none is configured, or the host
     /// has none and needs none.
     pub fn works(&self, settings: &Dynamic, is_needed: bool) -> Option<bool> {

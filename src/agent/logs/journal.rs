@@ -100,6 +100,7 @@ pub(crate) mod tests {
             fenced: None,
             other_site: None,
             served_ago_ms: None,
+            awaits_dcs_until_ms: None,
             handover: Default::default(),
             task: None,
             ended: None,

@@ -1,5 +1,7 @@
 //! The DCS does not respond: a primary must stop before its lease can have expired there, unless all other members
-//! agree that it may continue.
+//! agree that it may continue. Until then it tries the DCS again, unless it is cut off from its standbys, too.
+
+use std::collections::BTreeMap;
 
 use crate::context::{Context, Flow, PASS, RuleResult};
 use crate::decision::{Step, Task};
@@ -7,10 +9,19 @@ use crate::memory::DemoteMode;
 use crate::observation::{LockOutcome, Snapshot};
 use crate::reason::Line;
 use crate::{failsafe, leader_change, requests};
-use pgherd_cluster::{Recovery, Role};
+use pgherd_cluster::{PeerAnswer, Recovery, Role};
+
+/// The pause before a leader tries the DCS again.
+const RETRY_PAUSE_MS: u64 = 200;
+
+/// The least time that is worth another attempt, with that pause.
+const RETRY_MS: u64 = 1_000;
 
 /// Decides for as long as the DCS is unreachable.
 pub(crate) fn dcs_lost(cx: &mut Context<'_>) -> RuleResult {
+    if cx.done().renewal == Some(LockOutcome::Kept) || !cx.seen.leads() {
+        cx.memory.leader_health.awaits_dcs = false;
+    }
     let Some(why) = lost(cx) else { return PASS };
     cx.error(format!("Error communicating with DCS: {why}"));
     requests::refuse_without_dcs(cx);
@@ -32,7 +43,11 @@ pub(crate) fn dcs_lost(cx: &mut Context<'_>) -> RuleResult {
         return Flow::end(Line::DcsNotAccessible);
     }
     super::handing_over::with_failing_links(cx)?;
-    failsafe::continue_without_dcs(cx)?;
+    // Members that have refused are not asked again: a silent one would use up the time for the shutdown.
+    if !cx.memory.leader_health.awaits_dcs {
+        failsafe::continue_without_dcs(cx)?;
+    }
+    try_again(cx)?;
     if let Some(running) = &cx.seen.task
         && !matches!(running.task, Task::Stop { .. })
     {
@@ -43,6 +58,28 @@ pub(crate) fn dcs_lost(cx: &mut Context<'_>) -> RuleResult {
     cx.demote(DemoteMode::Offline, "demotion");
     super::handing_over::without_dcs(cx);
     Flow::end(Line::DemotedDcsNotAccessible)
+}
+
+/// Lets the primary go on while its lease leaves time for another attempt. No other member can lead before the lease
+/// ends, so an earlier stop only lengthens the outage, or causes one: the DCS may just be electing a leader of its own.
+/// But the rows of a primary that reaches no standby would be lost, so that one stops at once.
+fn try_again(cx: &mut Context<'_>) -> RuleResult {
+    let has_time = cx.seen.awaits_dcs_until_ms.is_some_and(|until| cx.now().saturating_add(RETRY_MS) <= until);
+    let Some(own) = cx.position().filter(|_| has_time && cx.seen.leads()) else { return PASS };
+    let others = cx.memory.cluster.members.values().filter(|member| member.name != *cx.me());
+    let others = BTreeMap::from_iter(others.filter_map(|it| Some((it.name.clone(), it.api_url()?.to_owned()))));
+    if !others.is_empty() {
+        let Some(answers) = cx.ask(others) else { return Flow::ask("the members whether they still receive our WAL") };
+        let limit = cx.settings().maximum_lag_on_failover_bytes;
+        let is_primary = |answer: &PeerAnswer| matches!(answer, PeerAnswer::Answered { in_recovery: false, .. });
+        let keeps_up = |answer: &PeerAnswer| matches!(answer, PeerAnswer::Answered { position, .. } if own.bytes_since(*position) <= limit);
+        if answers.values().any(is_primary) || !answers.values().any(keeps_up) {
+            return PASS;
+        }
+    }
+    cx.memory.leader_health.awaits_dcs = true;
+    cx.wake_within(RETRY_PAUSE_MS);
+    Flow::end(Line::ContinueWhileLeaseRuns)
 }
 
 /// Cancels a start or promotion that would create a primary after the lease has expired: such a task may hang and

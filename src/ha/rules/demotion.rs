@@ -17,6 +17,9 @@ use super::two_sites;
 /// How long this member leaves a released key to the others before it starts again.
 const YIELD_MS: u64 = 2_000;
 
+/// The same in a switchover of a quorum. If a standby is lost, the candidate waits for the vote of this member.
+const VOTER_YIELD_MS: u64 = 300;
+
 /// An immediate shutdown kills what does not end, so it takes much less time than this. A server that can neither be
 /// stopped nor killed must not keep the leader key; from then on the lease's deadline, the guard and the watchdog
 /// protect the cluster.
@@ -245,12 +248,14 @@ fn stopped(cx: &mut Context<'_>, demotion: &Demotion) -> RuleResult {
                 }
             }
             cx.memory.switchover.has_stepped_down = demotion.mode == DemoteMode::Graceful;
-            let until_ms = cx.now().saturating_add(YIELD_MS);
+            let is_requested = cx.view().and_then(|view| view.failover_request()).is_some_and(|it| it.is_switchover());
+            let yield_ms = if is_requested && cx.is_quorum_active() { VOTER_YIELD_MS } else { YIELD_MS };
+            let until_ms = cx.now().saturating_add(yield_ms);
             if let Some(demotion) = &mut cx.memory.demotion {
                 demotion.is_released = true;
                 demotion.stage = DemotionStage::Yielding { until_ms };
             }
-            cx.wake_within(YIELD_MS);
+            cx.wake_within(yield_ms);
             in_progress(demotion)
         }
     }

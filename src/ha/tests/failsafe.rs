@@ -68,6 +68,44 @@ fn a_primary_without_dcs_continues_while_all_members_accept_it() {
     }
 }
 
+#[test]
+fn a_primary_tries_the_dcs_again_while_its_lease_runs_and_a_standby_keeps_up() {
+    let silent = || PeerAnswer::Unreachable("no answer".into());
+    let mut promoted = answer(0);
+    if let PeerAnswer::Answered { in_recovery, .. } = &mut promoted {
+        *in_recovery = false;
+    }
+    let faults: [fn(&mut Observation); 3] = [
+        without_dcs,
+        |seen| seen.done.renewal = Some(LockOutcome::Unreachable("no answer".into())),
+        |seen| {
+            without_dcs(seen);
+            seen.settings.failsafe_mode = true;
+            seen.failsafe = [("a".into(), String::new())].into();
+            seen.done.failsafe = Some([("b".into(), Some("no answer".into()))].into());
+        },
+    ];
+    for (case, left_ms, b, c, goes_on) in [
+        ("a replica's host is lost", 5_000, silent(), answer(1000), true),
+        ("the rest is needed for the shutdown", 900, answer(1000), answer(1000), false),
+        ("the leader is cut off", 5_000, silent(), silent(), false),
+        ("the standbys fall behind", 5_000, silent(), answer(800), false),
+        ("another member was promoted", 5_000, promoted, answer(1000), false),
+    ] {
+        for fault in faults {
+            let view = cluster().build();
+            let members = view.members.iter().map(|it| (it.name.clone(), it.clone())).collect();
+            let mut it = scenario("a", view).running(true).with(fault).remembering(|it| it.cluster.members = members);
+            it.seen.settings.maximum_lag_on_failover_bytes = 100;
+            (it.seen.leads_until_ms, it.seen.awaits_dcs_until_ms) = (Some(115_000), Some(100_000 + left_ms));
+            it.seen.done.peers = Some([("b".into(), b.clone()), ("c".into(), c.clone())].into());
+            let decision = it.decide();
+            assert_eq!(task_of(&decision).is_none(), goes_on, "{case}: {}", decision.reason);
+            assert_eq!(decision.wake_after_ms == Some(200), goes_on, "{case}");
+        }
+    }
+}
+
 /// The primary `a` in failsafe mode, accepted by all members.
 fn accepted() -> Scenario {
     let lost = |seen: &mut Observation| {

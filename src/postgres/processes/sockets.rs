@@ -4,24 +4,36 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-/// For each peer of this host whose packets are overdue, how many attempts in a row it has not acknowledged. Blocks,
-/// for some milliseconds on a host with much memory.
-pub(crate) fn retransmissions() -> BTreeMap<SocketAddr, u32> {
+/// The state of a connection that has not delivered everything.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Backlog {
+    /// The bytes that the peer's host has not acknowledged, whether they were sent or not.
+    pub(crate) bytes: u64,
+    /// How many attempts in a row that host has not acknowledged.
+    pub(crate) retransmissions: u32,
+}
+
+/// The peers of this host that have a backlog. Blocks, for some milliseconds on a host with much memory.
+pub(crate) fn backlogs() -> BTreeMap<SocketAddr, Backlog> {
     let tables = ["/proc/net/tcp", "/proc/net/tcp6"].map(|path| std::fs::read_to_string(path).unwrap_or_default());
-    tables.iter().flat_map(|table| table.lines().filter_map(connection)).filter(|(_, count)| *count > 0).collect()
+    let connections = tables.iter().flat_map(|table| table.lines().filter_map(connection));
+    connections.filter(|(_, backlog)| *backlog != Backlog::default()).collect()
 }
 
 /// Parses `sl local_address rem_address st tx_queue:rx_queue tr:tm->when retrnsmt uid timeout …`. The last one counts
 /// probes, which take the place of packets that a firewall of this host has dropped.
-fn connection(line: &str) -> Option<(SocketAddr, u32)> {
+fn connection(line: &str) -> Option<(SocketAddr, Backlog)> {
     let fields: Vec<&str> = line.split_whitespace().collect();
     let (address, port) = fields.get(2)?.split_once(':')?;
     let word = |at: usize| Some(u32::from_str_radix(address.get(at..at + 8)?, 16).ok()?.to_ne_bytes());
     let bytes = (0..address.len()).step_by(8).map(word).collect::<Option<Vec<_>>>()?.concat();
     let ip =
         <[u8; 4]>::try_from(&*bytes).map(IpAddr::from).or_else(|_| <[u8; 16]>::try_from(&*bytes).map(IpAddr::from));
-    let count = u32::from_str_radix(fields.get(6)?, 16).ok()?.max(fields.get(8)?.parse().ok()?);
-    Some((SocketAddr::new(ip.ok()?.to_canonical(), u16::from_str_radix(port, 16).ok()?), count))
+    let backlog = Backlog {
+        bytes: u64::from_str_radix(fields.get(4)?.split_once(':')?.0, 16).ok()?,
+        retransmissions: u32::from_str_radix(fields.get(6)?, 16).ok()?.max(fields.get(8)?.parse().ok()?),
+    };
+    Some((SocketAddr::new(ip.ok()?.to_canonical(), u16::from_str_radix(port, 16).ok()?), backlog))
 }
 
 #[cfg(test)]
@@ -44,7 +56,8 @@ mod tests {
                 "   3: 0100000A:1538 {}:9C40 01 00000090:00000000 01:00000014 {retransmissions:08X}   101   {probes} 77 2",
                 words.collect::<String>()
             );
-            assert_eq!(connection(&line), Some((SocketAddr::new(expected.0.parse().unwrap(), 40_000), expected.1)));
+            let backlog = Backlog { bytes: 0x90, retransmissions: expected.1 };
+            assert_eq!(connection(&line), Some((SocketAddr::new(expected.0.parse().unwrap(), 40_000), backlog)));
         }
         assert_eq!(connection("  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt"), None);
     }

@@ -497,10 +497,11 @@ async fn server_facts(
 }
 
 async fn add_retransmissions(senders: &mut [WalSender], deadline: Instant) {
-    let Ok(Ok(counts)) = timeout_at(deadline, spawn::blocking(sockets::retransmissions)).await else { return };
+    let Ok(Ok(backlogs)) = timeout_at(deadline, spawn::blocking(sockets::backlogs)).await else { return };
     let peer = |sender: &WalSender| Some(SocketAddr::new(sender.address.as_ref()?.parse().ok()?, sender.port?));
     for sender in senders {
-        sender.retransmissions = peer(sender).and_then(|peer| counts.get(&peer).copied());
+        let count = peer(sender).and_then(|peer| backlogs.get(&peer)).map(|backlog| backlog.retransmissions);
+        sender.retransmissions = count.filter(|count| *count > 0);
     }
 }
 

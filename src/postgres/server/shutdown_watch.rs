@@ -2,6 +2,7 @@
 //! process that does not react blocks the whole shutdown, because it is suspended, its file system does not answer, or
 //! it waits for a lock. A shutdown that makes progress is not limited.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -10,13 +11,17 @@ use nix::sys::signal::Signal;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
+use super::held_senders::{self, Hindrance};
 use crate::data::control_data::{ClusterState, read_control_head};
 use crate::processes::process::Postmaster;
 use crate::processes::process_tree;
 use pgherd_cluster::Lsn;
 
-/// How often the server's processes are checked. Each check lists all processes of the machine.
+/// How often the checkpointer is checked before the shutdown. Each check lists all processes of the machine.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How often the server's processes are checked during the shutdown, while clients wait.
+const SHUTDOWN_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How long the shutdown waits for one check. If the disk does not answer, the check continues in the background.
 const CHECK_LIMIT: Duration = Duration::from_millis(100);
@@ -35,6 +40,8 @@ struct ShutdownActivity {
     state: Option<ClusterState>,
     /// The server's processes with their titles, in which WAL senders and the archiver show their positions.
     processes: Vec<(i32, String)>,
+    /// The WAL senders among them.
+    senders: BTreeMap<i32, Hindrance>,
     /// Bytes that the processes have written. 0 until the shutdown checkpoint begins: writes of an ordinary checkpoint
     /// are no progress of the shutdown.
     written: u64,
@@ -53,6 +60,8 @@ pub(super) struct ShutdownWatch {
     moved: Instant,
     next: Instant,
     is_woken: bool,
+    /// The WAL senders that were told to end.
+    disconnected: BTreeSet<i32>,
     /// The running check. There is only one: while the disk does not answer, each would block a thread.
     check: Option<JoinHandle<ShutdownActivity>>,
 }
@@ -68,8 +77,9 @@ impl ShutdownWatch {
             limit,
             last: ShutdownActivity::default(),
             moved: now,
-            next: now + CHECK_INTERVAL,
+            next: now + SHUTDOWN_INTERVAL,
             is_woken: false,
+            disconnected: BTreeSet::new(),
             check: None,
         }
     }
@@ -95,7 +105,7 @@ impl ShutdownWatch {
         if now < self.next {
             return None;
         }
-        self.next = now + CHECK_INTERVAL;
+        self.next = now + SHUTDOWN_INTERVAL;
         let (postmaster, data_dir, observe) = (self.postmaster, self.data_dir.clone(), self.observe);
         let begin = || tokio::task::spawn_blocking(move || observe(postmaster, &data_dir));
         let checked = timeout(CHECK_LIMIT, self.check.get_or_insert_with(begin)).await;
@@ -105,8 +115,8 @@ impl ShutdownWatch {
             let signs = done.ok()?;
             if signs != self.last {
                 (self.last, self.moved, self.is_woken) = (signs, now, false);
-                return None;
             }
+            self.disconnect_held_senders(now.duration_since(self.moved));
         }
         let limit = if self.last.is_slow() { self.limit.max(SLOW) } else { self.limit };
         let still = now.duration_since(self.moved);
@@ -115,25 +125,35 @@ impl ShutdownWatch {
         let may_wake = still >= limit / 2 && process_tree::is_stopped(self.postmaster.pid) != Some(true);
         if may_wake && !std::mem::replace(&mut self.is_woken, true) {
             // Suspended processes can then exit in an orderly way.
-            for (pid, title) in &self.last.processes {
+            for (pid, _) in &self.last.processes {
                 process_tree::signal(*pid, Signal::SIGCONT);
-                if serves_a_consumer(title) {
-                    tracing::warn!(
-                        "the shutdown waits for a consumer, which is disconnected: {}",
-                        title.trim().escape_debug()
-                    );
-                    process_tree::signal(*pid, Signal::SIGTERM);
-                }
             }
         }
         (still >= limit).then(|| self.last.describe(self.postmaster))
     }
-}
 
-/// Whether this is the title of a WAL sender for a logical consumer or a backup; that of a standby shows `streaming`.
-/// The shutdown checkpoint waits for it, and without that checkpoint, unlogged tables lose their rows.
-fn serves_a_consumer(title: &str) -> bool {
-    title.contains(" walsender ") && !title.contains(" streaming ")
+    /// Ends the WAL senders that hold up the shutdown, which has made no progress for the time `still`. A sender whose
+    /// socket is full needs a second signal: after the first one, it tries to send an error.
+    fn disconnect_held_senders(&mut self, still: Duration) {
+        let has_waited = still >= self.limit / 2;
+        let is_checkpoint_written = self.last.state == Some(ClusterState::ShutDown);
+        for (pid, title) in &self.last.processes {
+            let Some(hindrance) = self.last.senders.get(pid) else { continue };
+            let is_due = match hindrance {
+                Hindrance::Unreachable => true,
+                Hindrance::NotReading | Hindrance::Consumer => has_waited,
+                // Before the checkpoint, the sender of a healthy standby waits, too.
+                Hindrance::None => has_waited && is_checkpoint_written,
+            };
+            if is_due && self.disconnected.insert(*pid) {
+                let title = title.trim().escape_debug();
+                tracing::warn!("the shutdown waits for a standby or a consumer, which is disconnected: {title}");
+            }
+            if self.disconnected.contains(pid) {
+                process_tree::signal(*pid, Signal::SIGTERM);
+            }
+        }
+    }
 }
 
 /// Waits until the checkpoint before a shutdown makes no progress, and describes the checkpointer. `wal` returns the
@@ -179,7 +199,7 @@ fn observe(postmaster: Postmaster, data_dir: &Path) -> ShutdownActivity {
     let counts = state != Some(ClusterState::Production);
     let written = |(pid, _): &(i32, String)| process_tree::written(*pid).unwrap_or(0);
     let written = if counts { processes.iter().map(written).sum() } else { 0 };
-    ShutdownActivity { state, processes, written, checkpointer_runs: 0 }
+    ShutdownActivity { state, senders: held_senders::among(&processes), processes, written, checkpointer_runs: 0 }
 }
 
 /// The context switches show that the checkpointer works, also while it only waits for its writes to reach the disk.

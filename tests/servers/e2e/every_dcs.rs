@@ -58,7 +58,20 @@ async fn meet_all_faults(cluster: &mut Cluster, writer: &Writer, store: &DcsServ
         leader_dies(cluster, store).await;
     }
     switch_to_ours(cluster).await;
+    dcs_pauses(cluster, writer, store).await;
     dcs_hangs(cluster, writer, store).await;
+}
+
+/// The DCS hangs for longer than a request may take, but for less than the lease: no client notices it.
+async fn dcs_pauses(cluster: &Cluster, writer: &Writer, store: &DcsServer) {
+    cluster.wait_healthy(LONG).await;
+    writer.wait_acknowledged_after(Instant::now(), LONG).await;
+    let interruptions = writer.interruptions();
+    store.set_frozen(true);
+    cluster.wait_log(OURS, "Error communicating with DCS", LONG).await;
+    store.set_frozen(false);
+    writer.wait_acknowledged_after(Instant::now() + TTL, LONG).await;
+    assert_eq!(writer.interruptions(), interruptions, "{}", cluster.dump());
 }
 
 /// Only a synchronous standby can be the candidate.

@@ -5,6 +5,7 @@
 
 mod applications;
 mod bucket;
+mod calm;
 mod campaign;
 mod citus;
 mod conditions;
@@ -16,6 +17,7 @@ mod lab;
 mod life;
 mod logins;
 mod lost_output;
+mod lost_replica;
 mod rotation;
 mod services;
 mod systemd;
@@ -64,6 +66,18 @@ fn assert_nothing_lost(lab: &mut Lab, writer: &Writer, seen_by: usize, after: &s
     let lost = rows.iter().filter(|row| lost.contains(&row.id));
     let lost = Vec::from_iter(lost.map(|row| format!("{} by {}, {:?} ago", row.id, name(row.host), row.at.elapsed())));
     lab.assert_safe(lost.is_empty(), &format!("lost rows after {after}: {lost:#?}"));
+}
+
+/// Waits until a cluster of three hosts is whole. Returns the host of the leader.
+fn settle(lab: &mut Lab, writer: &Writer) -> usize {
+    faults::wait_for_servers(lab, 0);
+    lab.wait("two standbys in the quorum", |lab| {
+        let list = lab.ctl(0, &["list", CLUSTER, "--check"]);
+        list.status.success() && text(&list).matches("Quorum Standby").count() == 2
+    });
+    let now = Instant::now();
+    lab.wait("write", |_| !writer.rows_since(now).is_empty());
+    writer.rows_since(now)[0].host
 }
 
 /// Disconnects a host: the others continue, and it returns by itself.

@@ -131,9 +131,9 @@ async fn a_late_deletion_finds_no_leader_with_that_key() {
         let given_up = leader_key(&sim).unwrap();
         sim.isolate(leader, is_cut_off);
         sim.apply(Network::NoDcsForAll).await.unwrap();
-        sim.run_until("the demotion", MINUTE, |sim| sim.writable().is_none()).await.unwrap();
-        sim.run_for(ms(14_000)).await.unwrap();
-        assert_eq!((sim.leader(), leader_key(&sim)), (Some(leader), Some(given_up)));
+        // The leader gives up after two thirds of its lease at the latest.
+        sim.run_for(ms(24_000)).await.unwrap();
+        assert_eq!((sim.writable(), sim.leader(), leader_key(&sim)), (None, Some(leader), Some(given_up)));
         sim.apply(Network::Heal).await.unwrap();
         for other in (1..3).filter(|_| is_cut_off) {
             sim.apply(Network::NoDcs(MemberIndex((leader + other) % 3))).await.unwrap();

@@ -181,7 +181,8 @@ impl Executor {
     }
 
     /// Returns how long to wait for the DCS. In failsafe mode this leaves enough time to ask the members before the
-    /// lease's deadline. Otherwise the server would be stopped although all members would have accepted.
+    /// lease's deadline. Otherwise the server would be stopped although all members would have accepted. A leader's
+    /// repeated attempt leaves enough time for a fast shutdown.
     pub(super) fn dcs_timeout(&self) -> Duration {
         let settings = &self.settings.dynamic;
         let retry_timeout = settings.retry_timeout;
@@ -191,10 +192,20 @@ impl Executor {
         if self.is_leaving && !self.lease.leads() && self.shared.read(|state| state.role == Role::Replica) {
             return retry_timeout.min(REPLICA_SHUTDOWN_TIMEOUT);
         }
-        let Some(deadline) = self.lease.deadline().filter(|_| settings.failsafe_mode) else { return retry_timeout };
-        let reserved = self.failsafe_timeout() + FAILSAFE_MARGIN;
-        let left = deadline.saturating_duration_since(Instant::now()).saturating_sub(reserved);
-        retry_timeout.min(left.max(MIN_DCS_TIMEOUT))
+        let deadline = self.lease.deadline().filter(|_| settings.failsafe_mode);
+        let for_members = deadline.and_then(|at| at.checked_sub(self.failsafe_timeout() + FAILSAFE_MARGIN));
+        let ends = [for_members, self.awaits_dcs_until().filter(|_| self.is_dcs_unreachable)];
+        let left = |end: Instant| end.saturating_duration_since(Instant::now()).max(MIN_DCS_TIMEOUT);
+        ends.into_iter().flatten().map(left).fold(retry_timeout, Duration::min)
+    }
+
+    /// See [`Observation::awaits_dcs_until_ms`](pgherd_ha::Observation::awaits_dcs_until_ms). The shutdown gets as much
+    /// time as the deadline leaves before the end of the lease.
+    pub(crate) fn awaits_dcs_until(&self) -> Option<Instant> {
+        let (ttl, margin) = (self.settings.dynamic.ttl, lease_margin(self.settings.dynamic.ttl));
+        let usable = ttl.saturating_sub(margin);
+        let reset_earlier = self.watchdog.timeout().map_or(Duration::ZERO, |timeout| usable.saturating_sub(timeout));
+        self.lease.deadline()?.checked_sub(margin + reset_earlier)
     }
 
     /// Returns the longest time between two renewals of the leader key. It leaves time for a slow DCS, and in failsafe
