@@ -10,6 +10,7 @@ use crate::client::query;
 use crate::client::replication::{ConnectionTarget, Replication};
 use crate::conf::recovery::{self, CurrentRecovery, RecoverySetting};
 use crate::processes::process_tree;
+use crate::wal::wal_fetch;
 use crate::{PgError, version};
 use pgherd_cluster::event::short;
 use pgherd_cluster::{FollowChange, Timeline, Upstream};
@@ -122,7 +123,15 @@ pub(super) async fn follow(inner: &Arc<ServerInner>, upstream: Option<&Upstream>
     let (recovery, _) = wanted(inner, upstream)?;
     if let Some(upstream) = upstream {
         let (params, path) = (inner.installation.replication_params(upstream), inner.installation.pgpass());
-        blocking(move || params.write_pgpass(&path)).await?;
+        let config = inner.installation.config();
+        let has_script = upstream.member.is_some() && config.backup.is_some();
+        blocking(move || {
+            if has_script {
+                wal_fetch::prefer_stream(&config.data_dir);
+            }
+            params.write_pgpass(&path)
+        })
+        .await?;
         warn_if_awaited(inner, upstream);
     }
     settings::write(inner, recovery, SignalFile::Standby).await?;

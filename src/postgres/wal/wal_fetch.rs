@@ -13,6 +13,9 @@
 //! The [`ArchiveNeed`] of a promotion sets its time limit. A repository that has just delivered a segment gets the
 //! longest one: it probably has more commits that this server lacks.
 //!
+//! Each request may take tenths of a second, and commits wait for the first standby of a new leader. So the script
+//! requests no history file that the server has, and nothing in the first seconds with a new upstream.
+//!
 //! A recovery to a point in time does not use the script, because there missing WAL must be an error.
 
 use std::fs;
@@ -48,6 +51,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(300);
 /// the script does not use the repository, so that its record does not expire in between.
 const HANGING_INTERVAL: Duration = Duration::from_secs(5);
 
+/// For how many whole seconds after that of a change of its upstream a standby only tries to stream.
+const STREAM_FIRST_SECONDS: u8 = 2;
+
 /// The file that a check requests. No archive has it, because no cluster reaches this timeline.
 const NO_FILE: &str = "FFFFFFFF.history";
 
@@ -70,7 +76,19 @@ fn delivering_file(data_dir: &str) -> String {
     format!("{}/archive-delivers", BackupConfig::directory(data_dir))
 }
 
+/// Path of the copy of `/proc/uptime` from the last change of the upstream.
+fn following_file(data_dir: &str) -> String {
+    format!("{}/following-since", BackupConfig::directory(data_dir))
+}
+
+/// Tells the script that the standby is about to get a member as its upstream. Blocks. After a failure, the standby
+/// only streams later.
+pub(crate) fn prefer_stream(data_dir: &str) {
+    let _ = fs::read("/proc/uptime").and_then(|now| fs::write(following_file(data_dir), now));
+}
+
 fn text(data_dir: &str, backup: &BackupConfig) -> String {
+    let following = shell_quote(&following_file(data_dir));
     let delivering = shell_quote(&delivering_file(data_dir));
     let silent = shell_quote(&silent_file(data_dir));
     let promotion = shell_quote(&promotion::marker_path(Path::new(data_dir)).display().to_string());
@@ -81,14 +99,21 @@ fn text(data_dir: &str, backup: &BackupConfig) -> String {
     let last_chance = LAST_CHANCE.as_secs_f32();
     format!(
         "# Fetches one file of WAL for PostgreSQL: archive-get NAME PATH. Written by pgherd; a change here is lost.\n\
-         # PostgreSQL takes the history of a skipped timeline from pg_wal. There may be hundreds.\n\
+         # Only pg_wal has the history of a skipped timeline. There may be hundreds.\n\
          case \"$1\" in *.history)\n\
          if read -r line 2>/dev/null <\"pg_wal/$1\" && [ \"$line\" = '{SKIPPED_TIMELINE}' ]; then exit 1; fi\n\
          esac\n\
+         # After a failure, PostgreSQL takes any history file from there. The agent asks what the archive has.\n\
+         case \"$1 $2\" in *'.history pg_wal/'*) [ ! -e \"pg_wal/$1\" ] || exit 1 ;; esac\n\
          need=\n\
          # Only the server has this path. A rewind may find the marker of a server that has ended.\n\
          case \"$2\" in pg_wal/*) read -r _ _ need 2>/dev/null <{promotion} && need=${{need:-{unlikely}}} ;; esac\n\
          case \"$need $1\" in *.history) ;; '{none} '*) exit 1 ;; esac\n\
+         # A standby with a new upstream tries that first. The time since the boot is read without a process.\n\
+         case \"$need $2\" in ' pg_wal/'*)\n\
+         if IFS=. read -r since _ 2>/dev/null <{following} && IFS=. read -r now _ </proc/uptime &&\n\
+         [ \"$now\" -ge \"$since\" ] && [ \"$now\" -le $((since + {STREAM_FIRST_SECONDS})) ]; then exit 1; fi\n\
+         esac\n\
          fetch() {{\n\
          # In the foreground: what ends PostgreSQL's own processes ends this, too.\n\
          timeout --foreground -s KILL \"$1\" {command} archive-get \"$2\" \"$3\"\n\
@@ -285,18 +310,36 @@ mod tests {
     }
 
     #[test]
-    fn the_repository_is_not_asked_for_a_skipped_timeline() {
+    fn the_repository_is_not_asked_for_a_history_that_the_server_has() {
         let root = tempfile::tempdir().unwrap();
         let PostgresConfig { data_dir, backup, .. } = settings(root.path(), "exit 7");
         write(&data_dir, &backup.unwrap()).unwrap();
         fs::create_dir(format!("{data_dir}/pg_wal")).unwrap();
-        for (line, code) in [(None, 7), (Some("1\t0/3000000\tno target"), 7), (Some(SKIPPED_TIMELINE), 1)] {
+        for (line, code) in [(None, 7), (Some("1\t0/3000000\tno target"), 1), (Some(SKIPPED_TIMELINE), 1)] {
             line.iter()
                 .for_each(|line| fs::write(format!("{data_dir}/pg_wal/2.history"), format!("{line}\n")).unwrap());
             let args = [&BackupConfig::fetch_script(&data_dir), "2.history", "pg_wal/x"];
             let ended = Command::new("sh").args(args).current_dir(&data_dir).output().unwrap();
             assert_eq!((ended.status.code(), ended.stderr.len()), (Some(code), 0), "{line:?}");
         }
+    }
+
+    #[test]
+    fn a_standby_tries_a_new_upstream_first() {
+        let root = tempfile::tempdir().unwrap();
+        let data_dir = settings(root.path(), "").data_dir;
+        // A busy machine may start the script too late.
+        let is_spared = || {
+            prefer_stream(&data_dir);
+            fetch(root.path(), "exit 0").0 == Some(1)
+        };
+        assert!((0..10).any(|_| is_spared()));
+        for (case, text) in [("long ago", "0.10 0.10\n"), ("before a reboot", "9999999999.00 1.00\n"), ("empty", "")] {
+            fs::write(following_file(&data_dir), text).unwrap();
+            assert_eq!(fetch(root.path(), "exit 0").0, Some(0), "{case}");
+        }
+        fs::write(promotion::marker_path(Path::new(&data_dir)), "1 1\n").unwrap();
+        assert!(!is_spared(), "a promotion needs the archive");
     }
 
     #[test]
