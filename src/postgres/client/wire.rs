@@ -6,7 +6,7 @@
 //! panic. Callers must set their own time limits.
 
 use std::pin::Pin;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Waker};
 
 use bytes::BytesMut;
 use postgres_protocol::authentication;
@@ -238,21 +238,24 @@ pub struct WireConnection {
     buffer: BytesMut,
     message_limit: i32,
     zone: Option<String>,
+    /// The server waits for a password, and would log `Terminate` as a violation of the protocol.
+    is_logging_in: bool,
 }
 
 impl Drop for WireConnection {
     fn drop(&mut self) {
         // One attempt without waiting. The message fits into the send buffer, unless the connection is broken anyway.
         let mut context = Context::from_waker(Waker::noop());
-        if let Poll::Ready(Ok(_)) = Pin::new(&mut self.stream).poll_write(&mut context, TERMINATE) {
-            let _ = Pin::new(&mut self.stream).poll_flush(&mut context);
+        if !self.is_logging_in {
+            let _ = Pin::new(&mut self.stream).poll_write(&mut context, TERMINATE);
         }
+        let _ = Pin::new(&mut self.stream).poll_shutdown(&mut context);
     }
 }
 
 impl WireConnection {
     pub(crate) fn over(stream: ServerStream) -> Self {
-        Self { stream, buffer: BytesMut::new(), message_limit: MESSAGE_LIMIT, zone: None }
+        Self { stream, buffer: BytesMut::new(), message_limit: MESSAGE_LIMIT, zone: None, is_logging_in: false }
     }
 
     /// Connects with one transport, and authenticates. The target must have exactly one host. `parameters` are sent in
@@ -292,7 +295,9 @@ impl WireConnection {
         let own = [("user", target.user.as_str()), ("client_encoding", "UTF8")];
         frontend::startup_message(own.into_iter().chain(parameters.iter().copied()), &mut out).map_err(broken)?;
         self.send(&out).await?;
+        self.is_logging_in = true;
         self.authenticate(target).await?;
+        self.is_logging_in = false;
         loop {
             match self.next().await? {
                 Message::ReadyForQuery(_) => return Ok(()),
