@@ -168,7 +168,7 @@ bench-applications: setup-test setup-drivers $(if $(PROGRAMS),,build)
 
 bench-links: export PGHERD_TEST_PROGRAMS := $(abspath $(or $(PROGRAMS),target/release))
 bench-links: setup-test setup-pgcopydb $(if $(PROGRAMS),,build)
-	$(WITH_ROUNDS) $(CARGO) test --locked --test servers -- --ignored --nocapture links::benchmark::
+	$(WITH_ROUNDS) $(CARGO) test --locked --test servers -- --ignored --nocapture --test-threads 1 links::benchmark::
 
 bench-pooler: setup-test
 	PGHERD_POOLER_SWITCHOVERS=20 $(CARGO) test --locked --test servers through_haproxy_and_pgbouncer -- --nocapture

@@ -1,9 +1,10 @@
-//! The first copy of a database, beside pgcopydb: `make bench-links`.
+//! The first copy of a database beside pgcopydb, and the cost of `--last-wins`: `make bench-links`.
 
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use super::{Move, OLD, text};
+use super::clusters::start;
+use super::{LONG, Move, OLD, configure, link, text};
 use crate::support::harness::PASSWORD;
 
 const TABLES: u64 = 4;
@@ -79,4 +80,27 @@ async fn beside_pgcopydb() {
     }));
     ratios.sort_by(f64::total_cmp);
     println!("median ratio: {:.2}", ratios[ratios.len() / 2]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "tool: a benchmark"]
+async fn cost_of_last_wins() {
+    for option in ["", "--last-wins"] {
+        let (Some(west), Some(demo)) = (configure("west", 2, 18), configure("demo", 2, 18)) else { return };
+        let mut clusters = [west, demo];
+        let (sides, [_, demo]) = (start(&mut clusters).await, &clusters);
+        sides[0].sql(
+            "SET ROLE app; CREATE TABLE items (id int PRIMARY KEY, round int, note text); \
+             INSERT INTO items SELECT id, 0, md5(id::text) FROM generate_series(1, 10000) id",
+        );
+        link(demo, &format!("create shop --from-context west --both-ways --yes {option}"), 0, &[]);
+        for round in 1..=3 {
+            let began = Instant::now();
+            sides[0].sql(&format!("UPDATE items SET round = {round}"));
+            let committed = began.elapsed();
+            let has_arrived = async || sides[1].sql("SELECT min(round) FROM items") == round.to_string();
+            demo.until("the changed rows", LONG, has_arrived).await;
+            println!("--both-ways {option}: committed after {committed:.2?}, applied after {:.2?}", began.elapsed());
+        }
+    }
 }
