@@ -9,7 +9,7 @@ use crate::memory::DemoteMode;
 use crate::observation::{LockOutcome, Snapshot};
 use crate::reason::Line;
 use crate::{failsafe, leader_change, requests};
-use pgherd_cluster::{PeerAnswer, Recovery, Role};
+use pgherd_cluster::{Lsn, PeerAnswer, Recovery, Role};
 
 /// The pause before a leader tries the DCS again.
 const RETRY_PAUSE_MS: u64 = 200;
@@ -72,7 +72,8 @@ fn try_again(cx: &mut Context<'_>) -> RuleResult {
         let Some(answers) = cx.ask(others) else { return Flow::ask("the members whether they still receive our WAL") };
         let limit = cx.settings().maximum_lag_on_failover_bytes;
         let is_primary = |answer: &PeerAnswer| matches!(answer, PeerAnswer::Answered { in_recovery: false, .. });
-        let keeps_up = |answer: &PeerAnswer| matches!(answer, PeerAnswer::Answered { position, .. } if own.bytes_since(*position) <= limit);
+        let is_close = |position: &Lsn| own.bytes_since(*position) <= limit;
+        let keeps_up = |it: &PeerAnswer| matches!(it, PeerAnswer::Answered { position, .. } if is_close(position));
         if answers.values().any(is_primary) || !answers.values().any(keeps_up) {
             return PASS;
         }
