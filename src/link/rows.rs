@@ -81,8 +81,8 @@ impl LinkTable {
     }
 }
 
-/// A role with the rights of a table's owner that the table's own rules do not limit. It must not outlast its transaction, so no
-/// other session ever sees it.
+/// A role with the rights of a table's owner that the table's own rules do not limit. It must not outlast its
+/// transaction, so no other session ever sees it.
 struct StandIn {
     name: String,
     creation: String,

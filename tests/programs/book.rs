@@ -73,7 +73,7 @@ const SEARCHES: [(&str, &str); 8] = [
     ("point in time recovery", "restore"),
     ("backup", "backups"),
     ("Grafana", "monitoring"),
-    ("disaster recovery", "two_sites"),
+    ("disaster recovery", "questions"),
 ];
 
 #[tokio::test]
