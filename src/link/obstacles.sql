@@ -38,11 +38,16 @@ keys AS (
         FROM tables WHERE relforcerowsecurity AND row_security_active(oid)
     -- An owner needs no right to change rows that nobody may change.
     UNION ALL SELECT oid, format('has an owner who has given up %s, and PostgreSQL applies its changes as that owner', string_agg(needed, ', ')),
-           format('give it an owner whom no application uses: ALTER TABLE %s OWNER TO keeper; GRANT ALL ON %s TO keeper', oid::regclass, oid::regclass)
+           format('give it an owner whom no application uses, such as a new role keeper: ALTER TABLE %s OWNER TO keeper; GRANT ALL ON %s TO keeper', oid::regclass, oid::regclass)
+           -- The present owner's rights would go with the table.
+           || coalesce((SELECT format('; GRANT %s ON %s TO %s', string_agg(kept, ', '), t.oid::regclass, t.relowner::regrole)
+               FROM unnest('{SELECT,INSERT,UPDATE,DELETE,TRUNCATE}'::text[]) kept WHERE has_table_privilege(t.relowner, t.oid, kept) HAVING count(*) > 0), '')
         FROM tables t, unnest('{SELECT,INSERT,UPDATE,DELETE,TRUNCATE}'::text[]) needed WHERE $7 AND NOT has_table_privilege(relowner, oid, needed)
-        AND (needed IN ('SELECT', 'INSERT') OR EXISTS (SELECT FROM parents JOIN pg_class c ON c.oid = parent WHERE relation = t.oid AND needed IN (
+        AND (needed IN ('SELECT', 'INSERT')
+        OR needed IN ('UPDATE', 'DELETE') AND EXISTS (SELECT FROM pg_auth_members WHERE roleid = to_regrole('pg_write_all_data'))
+        OR EXISTS (SELECT FROM parents JOIN pg_class c ON c.oid = parent WHERE relation = t.oid AND needed IN (
             SELECT privilege_type FROM aclexplode(coalesce(c.relacl, acldefault('r', c.relowner)))
-            UNION SELECT privilege_type FROM pg_attribute, aclexplode(attacl) WHERE attrelid = c.oid AND grantee <> t.relowner))) GROUP BY oid
+            UNION SELECT privilege_type FROM pg_attribute, aclexplode(attacl) WHERE attrelid = c.oid AND grantee <> t.relowner))) GROUP BY oid, relowner
     UNION ALL SELECT t.oid, format('belongs to the superuser %I, so %I cannot publish it', rolname, current_user),
            format('ALTER TABLE %s OWNER TO %I', t.oid::regclass, current_user)
         FROM tables t JOIN pg_roles r ON r.oid = relowner WHERE rolsuper AND NOT pg_has_role(relowner, 'USAGE')

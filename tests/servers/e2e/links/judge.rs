@@ -55,7 +55,7 @@ const CHANGES: [&str; 24] = [
     "GRANT SELECT (name) ON s.items TO WHO",
     "GRANT SELECT ON s.items TO WHO WITH GRANT OPTION",
     "GRANT SELECT ON SEQUENCE s.items_id_seq TO WHO",
-    "REVOKE DELETE ON s.items FROM app",
+    "REVOKE DELETE ON s.items FROM app, team",
     "REVOKE EXECUTE ON FUNCTION public.digest(text, text) FROM PUBLIC",
     "REVOKE SELECT ON pg_catalog.pg_stat_database FROM PUBLIC",
     "ALTER FUNCTION s.total SECURITY DEFINER",

@@ -50,7 +50,10 @@ fn try_rights_of_owners(it: &Move) {
             "{change}: {refused}"
         );
     }
-    it.old.sql("DROP SCHEMA rights CASCADE");
+    assert!(refused.contains("TO keeper; GRANT SELECT, INSERT, UPDATE ON rights.t3 TO app"), "{refused}");
+    it.old.sql("CREATE ROLE writer IN ROLE pg_write_all_data");
+    it.link("create shop SOURCE --yes", 1, &["rights.t2 has an owner who has given up"]);
+    it.old.sql("DROP SCHEMA rights CASCADE; DROP ROLE writer");
 }
 
 fn try_creation(it: &Move) {
