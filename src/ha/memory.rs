@@ -52,6 +52,9 @@ pub struct Memory {
     /// Since when the agent has been asked to end and to stop its server, monotonic.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub leaving_since_ms: Option<u64>,
+    /// The log has said that the stop waits for other members.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_stop_postponed: bool,
     /// Planned switchovers.
     pub switchover: SwitchoverMemory,
     /// Promotions of the server.

@@ -8,7 +8,9 @@ use nix::sys::signal::Signal;
 use crate::hosts::faults::{raft_leader, signal_etcd};
 use crate::hosts::lab::{self, CLUSTER, Lab, name, text};
 use crate::hosts::{assert_nothing_lost, create, query, settle};
+use crate::support::harness::signal;
 use crate::support::network::{self, Cut};
+use crate::support::processes::processes_of;
 use crate::support::writer::Writer;
 
 fn configure(lab: &Lab, settings: &str) {
@@ -87,5 +89,23 @@ fn no_stop_waits_for_the_lost_standby() {
             network::restore(lost);
             assert_nothing_lost(lab, &writer, writing, stop);
         }
+    });
+}
+
+/// The other standby can only be elected after the leader has taken the lost one out of the quorum.
+#[test]
+fn a_leader_that_is_stopped_just_after_the_loss_leaves_a_successor() {
+    lab::run(|lab| {
+        create(lab);
+        let writer = Writer::on_hosts(3, &lab.password(0));
+        let leader = settle(lab, &writer);
+        let (lost, command) = (worse_replica(lab, leader), format!("{}/demo.yml ", lab.dir(leader).display()));
+        let (agent, _) = processes_of(&lab.dir(leader)).into_iter().find(|(_, line)| line.ends_with(&command)).unwrap();
+        network::cut(lost, Cut::Cable);
+        let (began, other) = (Instant::now(), 3 - leader - lost);
+        signal(agent, "TERM");
+        lab.wait("write", |_| writer.rows_since(began).iter().any(|row| row.host == other));
+        lab.record_ms("pause of writes", 3_000, writer.longest_pause_since(began));
+        assert_nothing_lost(lab, &writer, other, "the stop");
     });
 }

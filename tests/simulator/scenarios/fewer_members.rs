@@ -74,6 +74,26 @@ async fn five_members_become_three_two_or_one() {
     a_leader_is_left(5, &[3, 2, 1]).await;
 }
 
+/// The key and the WAL sender of the lost standby still exist when the leader is told to stop.
+#[tokio::test(start_paused = true)]
+async fn a_leader_is_left_if_a_standby_was_just_lost() {
+    let mut wrong = Vec::new();
+    for (mode, gap_ms) in [MODES[0], MODES[1], MODES[4]].into_iter().flat_map(|mode| [(mode, 0), (mode, 1_500)]) {
+        let case = async {
+            let mut sim = settled(ClusterSetup::plain(3, gap_ms), mode).await?;
+            let leader = sim.leader().unwrap();
+            let lost = sim.voters().into_iter().next().unwrap_or((leader + 1) % 3);
+            sim.isolate(lost, true);
+            sim.run_for(Duration::from_millis(gap_ms)).await?;
+            stop(&mut sim, 1, Duration::ZERO, false).await?;
+            sim.run_until("a leader", Duration::from_secs(10), |sim| sim.writable().is_some()).await?;
+            sim.check_no_lost_rows()
+        };
+        wrong.extend(case.await.err().map(|failure| (format!("{mode:?} {gap_ms}: {}", failure.message), failure)));
+    }
+    assert!(wrong.is_empty(), "{:?}\n{:#?}", wrong[0].1, Vec::from_iter(wrong.iter().map(|(case, _)| case)));
+}
+
 #[tokio::test(start_paused = true)]
 async fn the_stop_of_a_whole_cluster_is_not_postponed() {
     for mode in MODES {

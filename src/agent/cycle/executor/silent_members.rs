@@ -10,8 +10,8 @@ use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
-use pgherd_cluster::{ClusterView, Member, MemberName, Monitor, PeerAnswer};
-use pgherd_ha::{Observation, Task};
+use pgherd_cluster::{ClusterView, Member, MemberName, MemberReport, Monitor, PeerAnswer};
+use pgherd_ha::Observation;
 use pgherd_io::spawn;
 
 use super::Executor;
@@ -54,12 +54,13 @@ pub(super) struct SilentMembers {
     silences: Silences,
 }
 
-/// The members that a standby probes: the leader if no WAL arrives from it, the other standbys before a switchover.
+/// The members that a standby probes: the leader if no WAL arrives from it, the other standbys before a handover.
 fn suspects<'a>(seen: &'a Observation, view: &'a ClusterView) -> impl Iterator<Item = &'a Member> {
     let awaits_stream = seen.instance.monitor.as_ref().is_some_and(Monitor::awaits_stream);
-    let is_switchover_due = view.failover_request().is_some_and(|request| request.scheduled_at.is_none());
+    let is_handover_due = view.failover_request().is_some_and(|request| request.scheduled_at.is_none())
+        || view.leader_member().is_some_and(|leader| MemberReport::of(&leader.data).is_leaving);
     let others = view.members.iter().filter(|member| member.name != seen.node.name);
-    others.filter(move |member| if view.has_lock(&member.name) { awaits_stream } else { is_switchover_due })
+    others.filter(move |member| if view.has_lock(&member.name) { awaits_stream } else { is_handover_due })
 }
 
 impl Executor {
@@ -83,14 +84,13 @@ impl Executor {
         let (peers, own, silences) =
             (&self.ports.peers, seen.instance.system_id.as_ref(), &self.silent_members.silences);
         let is_election = seen.view().is_some_and(ClusterView::is_unlocked);
-        let is_stopping = seen.task.as_ref().is_some_and(|running| matches!(running.task, Task::Stop { .. }));
         let mut members = members.clone();
         let deposed = self.witnesses.as_ref().and_then(|witnesses| witnesses.deposed()).filter(|_| is_election);
         let deposed = deposed.and_then(|name| members.remove_entry(&name));
         // A leader without the DCS needs the rest of its lease for the next attempt.
         let limit = if self.is_dcs_unreachable { SILENT_AFTER } else { SILENT_TIMEOUT };
         let is_hurried =
-            |name: &MemberName| self.is_dcs_unreachable || ((is_election || is_stopping) && silences.contains(name));
+            |name: &MemberName| self.is_dcs_unreachable || ((is_election || seen.leads()) && silences.contains(name));
         let (hurried, others): (BTreeMap<_, _>, _) = members.into_iter().partition(|(name, _)| is_hurried(name));
         let ask_briefly = |(name, api_url): (MemberName, String)| async move {
             let answer = timeout(limit, peers.ask(&BTreeMap::from([(name.clone(), api_url)]), own)).await;
