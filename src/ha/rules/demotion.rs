@@ -17,7 +17,8 @@ use super::two_sites;
 /// How long this member leaves a released key to the others before it starts again.
 const YIELD_MS: u64 = 2_000;
 
-/// The same in a switchover of a quorum. If a standby is lost, the candidate waits for the vote of this member.
+/// After a switchover in quorum mode, the former leader waits only this long before it starts as a standby. If another
+/// standby is lost, the candidate needs the vote of the former leader.
 const VOTER_YIELD_MS: u64 = 300;
 
 /// An immediate shutdown kills what does not end, so it takes much less time than this. A server that can neither be

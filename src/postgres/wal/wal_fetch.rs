@@ -51,7 +51,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(300);
 /// the script does not use the repository, so that its record does not expire in between.
 const HANGING_INTERVAL: Duration = Duration::from_secs(5);
 
-/// For how many whole seconds after that of a change of its upstream a standby only tries to stream.
+/// A standby with a new upstream does not use the archive for the rest of that second, and for this many more.
 const STREAM_FIRST_SECONDS: u8 = 2;
 
 /// The file that a check requests. No archive has it, because no cluster reaches this timeline.
