@@ -80,9 +80,11 @@ impl Sites<'_> {
         move || serde_json::from_slice::<Value>(&fs::read(&path).ok()?).ok()?["sites"]["term"].as_u64()
     }
 
-    /// Begins a command, and returns when the agent on `host` has read the next term.
-    fn until_decision(&self, host: usize, at: usize, command: &[&str], to: usize) -> Child {
-        let term = self.term_at(host);
+    /// Begins a command, and returns when the first agent of the site `at` has read the next term. The leader is not
+    /// always the first: after a handover, its cycle compares timelines with the other site, which takes 0.7 s.
+    fn until_decision(&self, at: usize, command: &[&str], to: usize) -> Child {
+        let terms = Vec::from_iter(self.hosts(at).map(|host| self.term_at(host)));
+        let term = || terms.iter().filter_map(|term| term()).max();
         let (before, command) = (term(), self.begin(at, command, to));
         self.until("decision", MOMENT, || term() > before);
         command
@@ -93,7 +95,7 @@ impl Sites<'_> {
     fn lose_leader_at_decision(&mut self, at: usize, command: &[&str], to: usize) -> (Child, usize) {
         let leader = self.leader(to);
         let processes = processes_of(&self.lab.dir(leader));
-        let command = self.until_decision(self.leader(at), at, command, to);
+        let command = self.until_decision(at, command, to);
         for (pid, _) in processes {
             // The process of a session may have ended.
             let _ = signal::kill(Pid::from_raw(pid.cast_signed()), Signal::SIGSTOP);
@@ -188,7 +190,7 @@ fn no_crash_or_cut_loses_a_row() {
         sites.assert_all_rows();
 
         println!("the link is cut after the decision");
-        let command = sites.until_decision(sites.leader(WEST), WEST, &SWITCH, EAST);
+        let command = sites.until_decision(WEST, &SWITCH, EAST);
         sites.line.cut(true);
         kill(command);
         sites.succeeds(EAST, &["failover", "--site", "east", "--yes"]);
