@@ -39,8 +39,10 @@ struct RoleAccess {
     is_superuser: bool,
     /// It owns an object that has code, or runs code.
     is_owner: bool,
-    /// It owns or was granted something in the database, itself or as a member.
+    /// It owns or was granted something in the database, itself or as a member, or may read or write all data.
     has_rights: bool,
+    /// An ordinary role that can log in to the database is this one, or a member of it.
+    has_login: bool,
     /// It has such rights in another database.
     reaches_further: bool,
     is_connected: bool,

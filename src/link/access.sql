@@ -12,8 +12,12 @@ WITH RECURSIVE db AS (
     SELECT relowner AS role FROM pg_class WHERE relnamespace IS DISTINCT FROM to_regnamespace('pgherd_link') AND relpersistence <> 't' AND relkind IN ('r', 'p', 'v', 'm', 'f')
     UNION SELECT proowner FROM pg_proc JOIN pg_namespace n ON n.oid = pronamespace WHERE nspname !~ '^(pg_temp|pgherd_link$)'
     UNION SELECT typowner FROM pg_type WHERE typtype = 'd'
+), reached AS (
+    SELECT role FROM reach JOIN pg_roles m ON m.oid = member
+    WHERE rolcanlogin AND NOT rolsuper AND rolname <> current_user AND has_database_privilege(member, current_database(), 'CONNECT')
 ), users AS (
     SELECT member AS role FROM reach WHERE role IN (SELECT role FROM uses WHERE is_here)
+    OR pg_get_userbyid(role) IN ('pg_read_all_data', 'pg_write_all_data') AND member IN (TABLE reached)
 ), abroad AS (
     SELECT member AS role FROM reach WHERE role IN (SELECT role FROM uses WHERE NOT is_here)
 )
@@ -22,7 +26,8 @@ SELECT rolname AS name, quote_ident(rolname) AS quoted, rolname = current_user A
     r.oid IN (SELECT usesysid FROM pg_stat_activity WHERE datname = current_database() AND application_name <> $2
               AND pid NOT IN (SELECT pid FROM pg_stat_replication UNION SELECT pid FROM pg_stat_subscription WHERE pid IS NOT NULL)
               AND usesysid IS NOT NULL) AS is_connected,
-    r.oid IN (TABLE users) AS has_rights, has_database_privilege(r.oid, current_database(), 'CONNECT') AS may_connect,
+    r.oid IN (TABLE users) AS has_rights, r.oid IN (TABLE reached) AS has_login,
+    has_database_privilege(r.oid, current_database(), 'CONNECT') AS may_connect,
     rolcanlogin AS can_log_in, nullif(rolpassword, '********') AS verifier,
     ARRAY[CASE WHEN rolcanlogin THEN 'LOGIN' ELSE 'NOLOGIN' END, CASE WHEN rolinherit THEN 'INHERIT' ELSE 'NOINHERIT' END,
           CASE WHEN rolbypassrls THEN 'BYPASSRLS' ELSE 'NOBYPASSRLS' END, 'CONNECTION LIMIT ' || rolconnlimit,

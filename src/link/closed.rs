@@ -19,7 +19,7 @@ const STATISTICS_DELAY: Duration = Duration::from_secs(1);
 impl Link<'_> {
     /// The present state of a closed side that follows the other.
     pub(super) async fn closed_state(&self, side: LinkSide) -> Result<ClosedState, LinkError> {
-        Ok(ClosedState { sequences: self.used_sequences(side).await?, changes: None })
+        Ok(ClosedState { sequences: self.used_sequences(side).await?, ..ClosedState::default() })
     }
 
     /// Records the number of changes on a closed side that gets no further ones.
@@ -41,7 +41,7 @@ impl Link<'_> {
         let side = turn.writer.other();
         let Some(before) = self.settings().closed else { return Ok(()) };
         let mut used = self.used_sequences(side).await?;
-        used.retain(|name, value| before.sequences.get(name) != Some(value));
+        used.retain(|name, value| ![&before.sequences, &before.arriving].iter().any(|it| it.get(name) == Some(value)));
         let trace = match before.changes {
             Some(count) if self.on(side).value::<u64>(CHANGES).await? > count => "rows have changed there".to_owned(),
             Some(_) | None if used.is_empty() => return Ok(()),

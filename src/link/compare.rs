@@ -80,6 +80,7 @@ pub(super) struct ComparedTable {
 pub(super) struct StartingPoint {
     turn: u64,
     basis: [String; 2],
+    publications: [Option<(u32, String)>; 2],
     history: [String; 2],
     crashes: [i64; 2],
     closed: Option<ClosedState>,
@@ -175,17 +176,45 @@ impl Link<'_> {
         Ok(keys)
     }
 
-    /// `bytes`: the size of the table.
+    /// A difference or a failure ends the last comparison at once: the command may not get further. `bytes`: the size
+    /// of the table.
     pub(super) async fn compare_table(
         &self,
         pair: [&LinkTable; 2],
         bytes: u64,
         publishers: &[LinkSide],
     ) -> Result<ComparedTable, LinkError> {
-        let suspects = Box::pin(self.suspects(pair, bytes)).await.map_err(|error| {
-            let failed = LinkError::new(format!("cannot compare table {}", pair[Source].shown())).with_exit(error.exit);
-            failed.because(error).next("correct that, and repeat the command")
-        })?;
+        let found = Box::pin(self.judge_table(pair, bytes, publishers)).await;
+        if found.as_ref().is_ok_and(|found| found.different.is_empty() && !found.is_incomplete) {
+            return found;
+        }
+        let recorded = match found.as_ref().is_ok_and(|found| !found.different.is_empty()) {
+            true => self.doubt().await.and(self.record_comparison(None).await),
+            false => self.record_comparison(None).await,
+        };
+        found.and_then(|found| recorded.map(|()| found))
+    }
+
+    async fn unreadable(&self, table: &LinkTable, error: LinkError) -> LinkError {
+        let is_raw = self.on(Source).value("getdatabaseencoding() = 'SQL_ASCII'").await.unwrap_or(false);
+        let next = match is_raw && error.exit == Exit::Failed {
+            true => "with SQL_ASCII, a row that differs must be valid UTF-8 to be read; if it is not, copy it by hand",
+            false => "correct that, and repeat the command",
+        };
+        let failed = LinkError::new(format!("cannot compare table {}", table.shown())).with_exit(error.exit);
+        failed.because(error).next(next)
+    }
+
+    async fn judge_table(
+        &self,
+        pair: [&LinkTable; 2],
+        bytes: u64,
+        publishers: &[LinkSide],
+    ) -> Result<ComparedTable, LinkError> {
+        let suspects = match Box::pin(self.suspects(pair, bytes)).await {
+            Ok(suspects) => suspects,
+            Err(error) => return Err(self.unreadable(pair[Source], error).await),
+        };
         let mut found = ComparedTable { is_incomplete: suspects.len() > MAX_KEYS, ..ComparedTable::default() };
         let mut open = BTreeMap::from_iter(suspects.into_iter().map(|key| (key, Vec::new())));
         for _ in 0..READINGS {
@@ -249,18 +278,36 @@ impl Link<'_> {
         tokio::try_join!(self.on(Source).value(&query), self.on(Target).value(&query)).map(Into::into)
     }
 
+    /// By side: the OID of the link's publication, and a text that changes with its options and its tables.
+    pub(super) async fn publications(&self) -> Result<[Option<(u32, String)>; 2], LinkError> {
+        let query = format!(
+            "SELECT json_build_array(oid::int8, concat_ws(' ', xmin, \
+               (SELECT sum(r.oid::int8) FROM pg_publication_rel r WHERE prpubid = p.oid))) \
+             FROM pg_publication p WHERE pubname = '{}'",
+            self.object
+        );
+        tokio::try_join!(self.on(Source).value(&query), self.on(Target).value(&query)).map(Into::into)
+    }
+
+    /// Whether a publication that the last comparison has seen was altered since. It may have left out changes.
+    pub(super) async fn is_publication_altered(&self) -> Result<bool, LinkError> {
+        let mut pairs = self.settings().compared_publications.into_iter().zip(self.publications().await?);
+        Ok(pairs.any(|(then, now)| then.zip(now).is_some_and(|(then, now)| then.0 == now.0 && then.1 != now.1)))
+    }
+
     /// The state of both sides at the beginning of a comparison.
     pub(super) async fn starting_point(&self) -> Result<StartingPoint, LinkError> {
         let turn = self.pair.read().await?;
         let closed =
             if self.settings().is_both_ways { None } else { Some(self.closed_state(turn.writer.other()).await?) };
         let (basis, history, clocks) = (self.basis().await?, self.history().await?, self.clocks().await?);
-        Ok(StartingPoint { turn: turn.number, basis, history, crashes: self.last_crashes().await?, closed, clocks })
+        let (publications, crashes) = (self.publications().await?, self.last_crashes().await?);
+        Ok(StartingPoint { turn: turn.number, basis, publications, history, crashes, closed, clocks })
     }
 
     /// Records the start of a comparison that found no difference. `None`: rows may differ.
     pub(super) async fn record_comparison(&self, start: Option<StartingPoint>) -> Result<(), LinkError> {
-        let Some(StartingPoint { turn, basis, history, crashes, closed, clocks }) = start else {
+        let Some(StartingPoint { turn, basis, publications, history, crashes, closed, clocks }) = start else {
             self.settings.borrow_mut().compared = None;
             return self.patch(&json!({"compared": null})).await;
         };
@@ -269,7 +316,11 @@ impl Link<'_> {
         }
         // A cut-over may have run beside the comparison, and has then recorded the closed side itself.
         let closed = if self.pair.read().await?.number == turn { closed } else { self.settings().closed };
-        self.save(|it| (it.history, it.closed, it.known_crashes) = (Some(history), closed, crashes)).await?;
+        self.save(|it| {
+            (it.history, it.closed, it.known_crashes) = (Some(history), closed, crashes);
+            it.compared_publications = publications;
+        })
+        .await?;
         // These two are written even if this command has read the same values, because another may have changed them.
         self.patch(&json!({"compared": basis, "is_in_doubt": false})).await?;
         let mut settings = self.settings.borrow_mut();

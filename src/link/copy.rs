@@ -200,8 +200,9 @@ impl Link<'_> {
                     .result(&format!("  later changes of the rows in {name}, which belongs to an extension"))?;
             }
             self.warn_of_constraints(&tables).await?;
-            self.warn_of_keyless(&tables)?;
+            self.warn_of_keyless(&tables).await?;
         }
+        self.warn_of_lent_rights().await?;
         self.tell_identities(Source).await?;
         if !roles.texts(RoleItem::Created).is_empty() {
             self.warn_of_open_databases().await?;

@@ -69,6 +69,9 @@ impl Switching<'_> {
     async fn check_comparison(&self) -> Result<(), LinkError> {
         let why = match self.link.settings().compared {
             _ if self.terms.accept.contains(&Risk::Rows) => return Ok(()),
+            Some(_) if self.link.is_publication_altered().await? => {
+                "the publication has changed since the last comparison"
+            }
             Some(basis) if basis == self.link.basis().await? => return Ok(()),
             Some(_) => "a side has changed its leader, a column or the rights on one since the last comparison",
             None => "the sides are not known to be equal",
@@ -98,6 +101,7 @@ impl Switching<'_> {
         found.extend(link.schema_differences().await?.into_iter().map(unequal));
         found.extend(link.access_obstacles(from).await?);
         found.extend(link.table_obstacles(from, &tables[from]).await?);
+        found.extend(link.large_object_obstacles(to).await?);
         found.extend(link.session_obstacles(from).await?);
         found.extend(link.right_obstacles(to == Target && !self.terms.no_way_back).await?);
         if !self.terms.no_way_back {
@@ -128,6 +132,9 @@ impl Switching<'_> {
         self.clients.check(&link.target.end.view).await?;
         link.warn_of_leftovers(to.other()).await?;
         link.warn_of_access(to.other()).await?;
+        if to == Target {
+            link.warn_of_lent_rights().await?;
+        }
         if self.terms.no_way_back { Ok(()) } else { link.warn_of_restarts(to).await }
     }
 

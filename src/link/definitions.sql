@@ -36,7 +36,8 @@ WITH relations AS ($1), objects (class, id, part, owner, acl, definition) AS (
     AND NOT EXISTS (SELECT FROM pg_depend WHERE (classid, objid) = (class, id) AND deptype IN ('e', 'i'))
 )
 SELECT object, hashtextextended(whole COLLATE "C", 0) AS hash, hashtextextended(coalesce(shape, whole) COLLATE "C", 0) AS shape FROM (
-    SELECT replace(type || ' ' || identity, '"', ''), replace(concat_ws(' ', definition, owner::regrole, ARRAY(
+    -- From version 17 on, the type json is written without its schema.
+    SELECT regexp_replace(replace(type || ' ' || identity, '"', ''), '\mpg_catalog[.](?=json\M)', '', 'g'), replace(concat_ws(' ', definition, owner::regrole, ARRAY(
         SELECT DISTINCT concat(grantee::regrole, privilege_type, is_grantable) COLLATE "C" FROM aclexplode(nullif(acl, '{}'))
         WHERE grantee <> grantor AND privilege_type <> 'MAINTAIN' AND pg_get_userbyid(grantee) <> $2 ORDER BY 1)), '"', ''),
         CASE WHEN class <> 'pg_default_acl'::regclass THEN replace(concat_ws(' ', definition, owner::regrole), '"', '') END
@@ -46,6 +47,21 @@ SELECT object, hashtextextended(whole COLLATE "C", 0) AS hash, hashtextextended(
         FROM relations, unnest(reloptions) it WHERE relkind = 'v'
     UNION ALL SELECT replace(format('the attribute LEAKPROOF of function %s', oid::regprocedure), '"', ''), '', NULL
         FROM pg_proc WHERE proleakproof AND oid IN (SELECT id FROM objects WHERE class = 'pg_proc'::regclass)
+    UNION ALL SELECT replace(format('the %s of %s %s', property, type, identity), '"', ''), replace(it, '"', ''), NULL FROM (
+        SELECT 'disabled check', 'pg_constraint'::regclass::oid, tgconstraint, 0, string_agg(DISTINCT tgenabled::text, '') FROM pg_trigger
+            WHERE tgisinternal AND tgconstraint <> 0 AND tgenabled <> 'O' GROUP BY tgconstraint
+        UNION ALL SELECT 'firing mode', tableoid, oid, 0, ev_enabled::text FROM pg_rewrite WHERE ev_enabled <> 'O'
+        UNION ALL SELECT 'firing mode', tableoid, oid, 0, evtenabled::text FROM pg_event_trigger
+        UNION ALL SELECT 'option list', tableoid, oid, 0, ARRAY(SELECT unnest(srvoptions) COLLATE "C" ORDER BY 1)::text FROM pg_foreign_server
+        UNION ALL SELECT 'option list', 'pg_class'::regclass, ftrelid, 0, srvname || ARRAY(SELECT unnest(ftoptions) COLLATE "C" ORDER BY 1)::text
+            FROM pg_foreign_table JOIN pg_foreign_server s ON s.oid = ftserver
+        UNION ALL SELECT 'default', tableoid, oid, 0, pg_get_expr(typdefaultbin, 0) FROM pg_type WHERE typdefaultbin IS NOT NULL
+        UNION ALL SELECT 'default', 'pg_class'::regclass, adrelid, adnum, pg_get_expr(adbin, adrelid)
+            FROM pg_attrdef JOIN relations r ON r.oid = adrelid WHERE relkind = 'v'
+        UNION ALL SELECT 'owning column', classid, objid, 0, (pg_identify_object(refclassid, refobjid, refobjsubid)).identity
+            FROM pg_depend JOIN relations r ON (classid, objid) = ('pg_class'::regclass, r.oid) WHERE relkind = 'S' AND deptype = 'a' AND refobjsubid > 0
+    ) properties (property, class, id, part, it), pg_identify_object(class, id, part)
+        WHERE (class, id) IN (SELECT class, id FROM objects) AND identity !~ '^(pgherd_link($|[.])|pg_temp)'
     -- No dump has these changes of an extension's objects.
     UNION ALL SELECT replace(format('the row security of table %s', oid::regclass), '"', ''), relforcerowsecurity::text, NULL
         FROM pg_class WHERE relrowsecurity AND oid IN (SELECT objid FROM pg_depend WHERE classid = 'pg_class'::regclass AND deptype = 'e')
@@ -53,7 +69,8 @@ SELECT object, hashtextextended(whole COLLATE "C", 0) AS hash, hashtextextended(
         FROM pg_proc WHERE prosecdef AND oid IN (SELECT objid FROM pg_depend WHERE classid = 'pg_proc'::regclass AND deptype = 'e')
     UNION ALL SELECT 'the database, with its settings,', concat(datdba::regrole, ARRAY(
         SELECT concat(setrole::regrole, replace(lower(setting), '"', '')) COLLATE "C" FROM pg_db_role_setting, unnest(setconfig) setting
-        -- `other_role.sql` advises the first setting for one side, and `write_lock.rs` makes the second.
-        WHERE setdatabase = d.oid AND (setrole, setting) NOT IN ((quote_ident(current_user)::regrole::oid, 'role=none'), (0, 'default_transaction_read_only=YES'))
+        -- `other_role.sql` advises the first setting for one side. `stream.rs` and `write_lock.rs` make the others.
+        WHERE setdatabase = d.oid AND (setrole, setting) NOT IN ((quote_ident(current_user)::regrole::oid, 'role=none'),
+            (quote_ident(current_user)::regrole::oid, 'transaction_timeout=0'), (0, 'default_transaction_read_only=YES'))
         ORDER BY 1)), NULL FROM pg_database d WHERE datname = current_database()
 ) texts (object, whole, shape)

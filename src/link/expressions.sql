@@ -14,7 +14,11 @@ WITH RECURSIVE domains (relation, attname, declared, type) AS (
         FROM domains JOIN pg_constraint ON contypid = type WHERE contype = 'c' AND convalidated
 )
 SELECT relation::int8, expression, string_agg(DISTINCT format('ALTER FUNCTION %s SET search_path = %s', p.oid::regprocedure,
-       concat_ws(', ', nullif(pronamespace::regnamespace::text, 'public'), 'public', 'pg_temp')), '; ') AS advice
+       concat_ws(', ', nullif(pronamespace::regnamespace::text, 'public'), 'public', 'pg_temp')), '; ') AS advice,
+       bool_and(coalesce(proconfig::text ~ 'search_path=', false) OR prosrc = '') AS has_paths,
+       bool_and(has_schema_privilege(relowner, pronamespace, 'USAGE')) AS owner_can_name,
+       string_agg(DISTINCT format('GRANT EXECUTE ON FUNCTION %s TO %I', p.oid::regprocedure, rolname), '; ')
+           FILTER (WHERE NOT has_function_privilege(relowner, p.oid, 'EXECUTE')) AS missing_grants
 FROM expressions JOIN pg_class c ON c.oid = relation JOIN pg_roles r ON r.oid = relowner,
      regexp_matches(tree, 'funcid (\d+)', 'g') called (id) JOIN pg_proc p ON p.oid = id[1]::oid JOIN pg_language l ON l.oid = prolang
 WHERE relation = ANY ($1) AND p.oid >= 16384 AND lanname NOT IN ('c', 'internal')

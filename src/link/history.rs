@@ -23,17 +23,17 @@ fn is_crash(cause: Cause) -> bool {
 }
 
 impl Link<'_> {
-    async fn crashes(&self, side: LinkSide) -> Result<Vec<LeaderChange>, LinkError> {
+    async fn leader_changes(&self, side: LinkSide) -> Result<Vec<LeaderChange>, LinkError> {
         let Some(end) = self.cluster(side) else { return Ok(Vec::new()) };
         let operations = end.access.operations().await?;
-        Ok(operations.iter().filter_map(|it| it.leader_change.clone()).filter(|it| is_crash(it.cause)).collect())
+        Ok(operations.iter().filter_map(|it| it.leader_change.clone()).collect())
     }
 
-    /// By side, the time of the last failover after a crash, in milliseconds since the epoch; 0: there was none.
+    /// By side, the time of the last change of the leader, in milliseconds since the epoch; 0: there was none.
     pub(super) async fn last_crashes(&self) -> Result<[i64; 2], LinkError> {
         let mut times = [0; 2];
         for side in LinkSide::BOTH {
-            times[side] = self.crashes(side).await?.iter().map(|change| change.at_ms).max().unwrap_or(0);
+            times[side] = self.leader_changes(side).await?.iter().map(|change| change.at_ms).max().unwrap_or(0);
         }
         Ok(times)
     }
@@ -80,17 +80,21 @@ impl Link<'_> {
         let mut crashed = None;
         for side in self.publishers(&self.pair.read().await?).into_iter().map(LinkSide::other) {
             let may_lack = |it: &LeaderChange| {
-                it.at_ms > settings.known_crashes[side] && it.left_bytes != Some(0) && it.left_commits != Some(0)
+                let is_unprotected = settings.is_fast || is_crash(it.cause);
+                let has_left_some = it.left_bytes != Some(0) && it.left_commits != Some(0);
+                is_unprotected && has_left_some && it.at_ms > settings.known_crashes[side]
             };
-            crashed = crashed.or(self.crashes(side).await?.iter().any(may_lack).then_some(side));
+            crashed = crashed.or(self.leader_changes(side).await?.iter().any(may_lack).then_some(side));
         }
         let cause = match (LinkSide::BOTH.into_iter().find(is_back), crashed) {
             (Some(side), _) => format!("{} has gone back in time", self.label(side)),
             (None, Some(side)) => {
-                format!("{} has failed over after a crash, and may lack the last rows before it", self.label(side))
+                let when = if settings.is_fast { "with --fast" } else { "after a crash" };
+                format!("{} has failed over {when}, and may lack the last rows before that", self.label(side))
             }
             (None, None) if settings.is_in_doubt => {
-                "a subscription was disabled, as it is after a restore, or a trigger of the link".to_owned()
+                "a comparison has found a difference, or a subscription or a trigger of the link was disabled, as after a \
+                 restore".to_owned()
             }
             (None, None) => return Ok(()),
         };

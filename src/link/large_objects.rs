@@ -8,8 +8,9 @@ use serde::Deserialize;
 
 use super::Link;
 use super::compare::WorkMeter;
-use super::database::{LinkDatabase, filled, listed};
+use super::database::{LinkDatabase, filled, listed, text_array};
 use super::error::LinkError;
+use super::obstacles::LinkObstacle;
 use super::record::{Risk, fence};
 use pgherd_cluster::link::LinkSide;
 
@@ -149,6 +150,24 @@ impl Link<'_> {
     pub(super) fn carries_large_objects(&self) -> bool {
         let settings = self.settings.borrow();
         !settings.is_both_ways && !settings.accepted.contains(&Risk::LargeObjects)
+    }
+
+    /// The owners to whom the link's role on the side `to` cannot give the other side's large objects.
+    pub(super) async fn large_object_obstacles(&self, to: LinkSide) -> Result<Vec<LinkObstacle>, LinkError> {
+        let (follower, facts) = (self.on(to), self.on(to).facts().await?);
+        if facts.is_superuser || !self.carries_large_objects() {
+            return Ok(Vec::new());
+        }
+        let owners = "SELECT DISTINCT pg_get_userbyid(lomowner)::text FROM pg_largeobject_metadata";
+        let query = format!(
+            "SELECT format('%s: role %I may not give large objects to %I', {}, current_user, rolname) AS text, \
+               format({}, rolname, current_user) AS next \
+             FROM pg_roles WHERE rolname = ANY ({}) AND NOT pg_has_role(oid, 'USAGE')",
+            escape_literal(follower.label()),
+            escape_literal(&follower.lock().await?.passed_by("GRANT %I TO %I")),
+            text_array(self.on(to.other()).texts(owners).await?)
+        );
+        follower.rows(&query).await
     }
 
     /// Gives the closed side `to` the large objects of the other one, as an order of this turn. With `since`, the

@@ -42,14 +42,14 @@ const LOCK_LIMIT: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Sender {
     Owner(String),
-    /// For a table whose owner cannot read all rows.
+    /// For a table whose owner cannot read or write all rows.
     Superuser,
 }
 
 impl Sender {
     /// `None`: PostgreSQL applies the table's changes as they come, because it has no key.
     fn of(table: &LinkTable) -> Option<Self> {
-        table.has_key().then(|| if table.limits_owner { Self::Superuser } else { Self::Owner(table.owner.clone()) })
+        table.has_key().then(|| if table.limits_owner() { Self::Superuser } else { Self::Owner(table.owner.clone()) })
     }
 
     /// The end of the names of its objects.
@@ -165,8 +165,11 @@ impl Link<'_> {
     }
 
     /// Warns of the tables whose conflicts are not decided.
-    pub(super) fn warn_of_keyless(&self, tables: &LinkTables) -> Result<(), LinkError> {
-        let names = Vec::from_iter(tables.iter().filter(|(_, table)| !table.has_key()).map(|(name, _)| name));
+    pub(super) async fn warn_of_keyless(&self, tables: &LinkTables) -> Result<(), LinkError> {
+        let query = format!("ARRAY(SELECT relation FROM ({}) i WHERE is_free)", self.identity_query(tables.values()));
+        let get_keys: BTreeSet<u32> = self.on(LinkSide::Source).value(&query).await?;
+        let keyless = tables.iter().filter(|(_, table)| !table.has_key() && !get_keys.contains(&table.oid));
+        let names = Vec::from_iter(keyless.map(|(name, _)| name));
         if names.is_empty() || !self.settings().is_last_wins {
             return Ok(());
         }

@@ -10,7 +10,7 @@ use super::Link;
 use super::database::{LinkDatabase, filled, text_array};
 use super::error::LinkError;
 use super::record::Risk;
-use super::tables::{LinkTables, oids, relations};
+use super::tables::{LinkTable, LinkTables, oids, relations};
 use pgherd_answers::view::{counted, server_version};
 use pgherd_cluster::link::LinkSide::{self, Source, Target};
 use pgherd_config::backup::shell_quote;
@@ -185,8 +185,6 @@ impl Link<'_> {
     ) -> Result<Vec<LinkObstacle>, LinkError> {
         let (publisher, subscriber) = (self.on(from), self.server(from.other()));
         let exempt = text_array(subscriber.texts(&format!("{SUPERUSERS} OR rolbypassrls")).await?);
-        let applies_as_owner =
-            subscriber.facts().await?.version >= APPLIES_AS_OWNER && !tables.values().any(|table| table.limits_owner);
         let values = [
             relations(),
             oids(tables.values()),
@@ -194,11 +192,11 @@ impl Link<'_> {
             exempt,
             self.identity_query(tables.values()),
             self.settings().is_both_ways.to_string(),
-            applies_as_owner.to_string(),
         ];
         let query = filled(include_str!("obstacles.sql"), &values.each_ref().map(String::as_str));
         let mut found: Vec<LinkObstacle> = publisher.rows(&query).await?;
-        found.extend(self.code_obstacles(from, (from, tables)).await?);
+        let limited = tables.values().find(|table| table.limits_owner());
+        found.extend(self.code_obstacles(from, (from, tables), limited).await?);
         let names = BTreeMap::from_iter(tables.iter().map(|(name, table)| (table.oid, name)));
         let refresh = if self.operator.can_exclude() { String::new() } else { self.command("refresh") + " " };
         for obstacle in &mut found {
@@ -212,27 +210,48 @@ impl Link<'_> {
     }
 
     /// Whether the subscription to this side must apply all changes as its own role, because PostgreSQL applies none as
-    /// an owner who is subject to row security. Fails if it would then run a user's code.
-    pub(super) async fn must_pass_row_security(&self, from: LinkSide) -> Result<bool, LinkError> {
-        // The subscriber's definitions count: an owner may have removed the code on the publisher only.
-        let (side, tables) = (from.other(), self.tables(from.other()).await?);
-        if !tables.values().any(|table| table.limits_owner) {
-            return Ok(false);
-        }
-        let mut found = self.code_obstacles(from, (side, &tables)).await?;
+    /// an owner who lacks the right or is subject to row security. Fails if it would then run a user's code.
+    pub(super) async fn must_pass_owners(&self, from: LinkSide) -> Result<bool, LinkError> {
+        let Some((table, code)) = self.limited_owner(from).await? else { return Ok(false) };
+        self.refuse("the subscription stays as it is", code)?;
+        let (name, limit, subscriber) = (table.shown(), table.shown_limit(), self.label(from.other()));
+        let who = if self.on(from.other()).facts().await?.is_superuser { "a superuser" } else { "the link's role" };
+        let text = format!(
+            "{name} {limit}, so {who} applies all changes on {subscriber}. It would also run the functions \
+             of checks and indexes that you add there"
+        );
+        self.operator.warn(&text).map(|()| true)
+    }
+
+    /// A table whose owner cannot apply the changes of this side, and the users' code that another role then runs.
+    pub(super) async fn limited_owner(
+        &self,
+        from: LinkSide,
+    ) -> Result<Option<(LinkTable, Vec<LinkObstacle>)>, LinkError> {
+        // The subscriber's definitions count: an owner may have removed the code on the publisher only. But the rights
+        // on the publisher decide which changes arrive.
+        let (side, both) = (from.other(), self.both_tables().await?);
+        let tables = &both[side];
+        let is_limited = |(name, table): &(&String, &LinkTable)| {
+            table.limits_owner() || both[from].get(*name).is_some_and(LinkTable::has_unfit_owner)
+        };
+        let Some((_, limited)) = tables.iter().find(is_limited) else { return Ok(None) };
+        let mut found = self.code_obstacles(from, (side, tables), Some(limited)).await?;
         for obstacle in &mut found {
             let table = tables.values().find(|table| Some(table.oid) == obstacle.relation);
             let name = table.map(|table| format!("table {} ", table.shown())).unwrap_or_default();
             obstacle.text = format!("{}: {name}{}", self.label(side), obstacle.text);
         }
-        self.refuse("the subscription stays as it is", found).map(|()| true)
+        Ok(Some((limited.clone(), found)))
     }
 
     /// The code that a superuser would run for the changes of `from`, by the definitions of these tables of a side.
+    /// `limited`: a table whose changes its owner cannot apply.
     async fn code_obstacles(
         &self,
         from: LinkSide,
         (side, tables): (LinkSide, &LinkTables),
+        limited: Option<&LinkTable>,
     ) -> Result<Vec<LinkObstacle>, LinkError> {
         #[derive(Deserialize)]
         struct Exposed {
@@ -243,8 +262,7 @@ impl Link<'_> {
         let (own, theirs) = (publisher.texts(SUPERUSERS).await?, subscriber.texts(SUPERUSERS).await?);
         let is_old = subscriber.facts().await?.version < APPLIES_AS_OWNER;
         let trusted = text_array(own.iter().chain(&theirs));
-        let forced = tables.values().find(|table| table.limits_owner);
-        let applies_all = (is_old || forced.is_some()).to_string();
+        let applies_all = (is_old || limited.is_some()).to_string();
         let values = [&trusted, "'{}'", &oids(tables.values()), &text_array(&theirs), &applies_all];
         let query = filled(&[USER_CODE, include_str!("foreign_code.sql")].concat(), &values);
         let text =
@@ -252,12 +270,10 @@ impl Link<'_> {
         let obstacle = |Exposed { relation, name }| {
             let is_table = tables.values().any(|table| table.oid == relation);
             let text = if is_table { text.clone() } else { format!("materialized view {name} {text}") };
-            let next = match forced {
-                Some(forced) if is_table => {
-                    format!(
-                        "remove that code: a superuser applies all changes, because {} forces row security",
-                        forced.shown()
-                    )
+            let next = match limited {
+                Some(table) if is_table => {
+                    let (name, limit) = (table.shown(), table.shown_limit());
+                    format!("remove that code: a superuser applies all changes, because {name} {limit}")
                 }
                 None if is_table && is_old => format!("upgrade {} to PostgreSQL 16 or later", subscriber.label()),
                 Some(_) | None => "give it an owner who is no superuser".to_owned(),
@@ -265,8 +281,8 @@ impl Link<'_> {
             LinkObstacle { text, next, relation: Some(relation), risk: Some(Risk::Code) }
         };
         let mut found = Vec::from_iter(self.on(side).rows(&query).await?.into_iter().map(obstacle));
-        if let Some(table) = forced.filter(|_| self.settings().is_both_ways) {
-            let text = "forces row security, so a superuser would apply all changes, and run what owners add later";
+        if let Some(table) = limited.filter(|_| self.settings().is_both_ways) {
+            let text = table.shown_limit() + ", so a superuser would apply all changes, and run what owners add later";
             let obstacle = LinkObstacle::new(text, "let only one side write").unless_accepted(Risk::Code);
             // The link's own triggers would put each table on the list.
             found.retain(|_| !self.settings().is_last_wins);
@@ -304,7 +320,7 @@ impl Link<'_> {
         }
         let function = "pg_replication_origin_advance(text, pg_lsn)";
         let advances = format!("has_function_privilege('{function}', 'EXECUTE')");
-        let back = if facts.version < APPLIES_AS_OWNER {
+        let mut back = if facts.version < APPLIES_AS_OWNER {
             // The administrators of cloud services have this right, and may subscribe.
             lacking(&advances, "subscribe before PostgreSQL 16", "ALTER ROLE %I SUPERUSER").await?
         } else {
@@ -314,6 +330,15 @@ impl Link<'_> {
             back.extend(lacking(&advances, "set where the way back begins", &grant).await?);
             back
         };
+        let unwritable = format!(
+            "SELECT format('%s: role %I may not apply changes to %s', {}, current_user, oid::regclass) AS text, \
+             format('GRANT %s ON %s TO %I', string_agg(it, ', '), oid::regclass, current_user) AS next \
+             FROM unnest({}) oid, unnest('{{INSERT,UPDATE,DELETE,TRUNCATE}}'::text[]) it \
+             WHERE NOT has_table_privilege(oid, it) GROUP BY oid",
+            escape_literal(source.label()),
+            oids(self.tables(Source).await?.values().filter(|table| table.has_unfit_owner()))
+        );
+        back.extend(source.rows(&unwritable).await?);
         Ok(found.into_iter().chain(back.into_iter().map(|it| it.or("--no-way-back"))).collect())
     }
 

@@ -1,20 +1,20 @@
 -- What keeps a database from being published. $1: relations.sql. $2: the OIDs of the tables. $3: the name of the slot.
 -- $4: the roles that pass row security on the subscriber. $5: identities.sql. $6: whether both sides write.
--- $7: whether the subscriber applies the changes of each table as its owner.
 WITH RECURSIVE relations AS ($1), tables AS (SELECT * FROM relations WHERE oid = ANY ($2)),
 keys AS (
     SELECT t.oid, (indkey::int2[])[0:indnkeyatts - 1] AS key FROM tables t JOIN pg_index ON indrelid = t.oid
     WHERE indisvalid AND indimmediate AND CASE relreplident WHEN 'i' THEN indisreplident WHEN 'n' THEN false ELSE indisprimary END
-), parents (relation, parent) AS (
-    -- A statement on a parent changes the rows of its children, whatever the rights on these are.
-    SELECT oid, oid FROM tables UNION SELECT relation, inhparent FROM parents JOIN pg_inherits ON inhrelid = parent
 ), compared (relation, attname, type) AS (
     -- Without a key, the subscriber compares all columns, and so all their parts.
     SELECT t.oid, attname, atttypid FROM tables t JOIN pg_attribute ON attrelid = t.oid
-    WHERE relreplident = 'f' AND attnum > 0 AND NOT attisdropped AND t.oid NOT IN (SELECT oid FROM keys)
+    WHERE attnum > 0 AND NOT attisdropped AND t.oid NOT IN (SELECT oid FROM keys)
     UNION SELECT relation, attname, part FROM compared JOIN pg_type y ON y.oid = type, LATERAL (
         SELECT typbasetype UNION ALL SELECT typelem WHERE typlen = -1
         UNION ALL SELECT atttypid FROM pg_attribute WHERE attrelid = typrelid AND attnum > 0) parts (part) WHERE part <> 0
+), incomparable AS (
+    SELECT compared.* FROM compared JOIN pg_type y ON y.oid = type WHERE typtype = 'b' AND NOT (typelem <> 0 AND typlen = -1) AND NOT EXISTS (
+        SELECT FROM pg_opclass JOIN pg_am m ON m.oid = opcmethod WHERE opcdefault AND amname IN ('btree', 'hash')
+        AND (opcintype = type OR opcintype IN (SELECT casttarget FROM pg_cast WHERE (castsource, castmethod, castcontext) = (type, 'b', 'i'))))
 ), carried (setting, encoding, reset) AS (
     -- The subscriber gets these settings, and they apply to the superuser that runs its copy.
     SELECT setting, encoding, format('ALTER %sDATABASE %I RESET %s', 'ROLE ' || quote_ident(rolname) || ' IN ', datname, split_part(setting, '=', 1))
@@ -22,13 +22,13 @@ keys AS (
     WHERE datname = current_database() AND (setrole = 0 OR rolname = ANY ($4))
 ), of_tables (relation, text, next) AS (
     SELECT oid, 'has no key, so publishing it would make its updates fail',
-           'add a primary key that is not deferrable; or ' || coalesce(statement, format('ALTER TABLE %s REPLICA IDENTITY FULL', oid::regclass))
+           concat_ws('; or ', 'add a primary key that is not deferrable', coalesce(statement, CASE
+               WHEN oid NOT IN (SELECT relation FROM incomparable UNION SELECT attrelid FROM pg_attribute WHERE attgenerated <> '' AND NOT attisdropped)
+               THEN format('ALTER TABLE %s REPLICA IDENTITY FULL', oid::regclass) END))
         FROM tables LEFT JOIN ($5) identities ON relation = oid::int8 WHERE relreplident <> 'f' AND oid NOT IN (SELECT oid FROM keys) AND is_free IS NOT TRUE
     UNION ALL SELECT relation, format('has no key, and values of the type %s in its column %I cannot be compared', type::regtype, attname),
            'add a primary key'
-        FROM compared JOIN pg_type y ON y.oid = type WHERE typtype = 'b' AND NOT (typelem <> 0 AND typlen = -1) AND NOT EXISTS (
-            SELECT FROM pg_opclass JOIN pg_am m ON m.oid = opcmethod WHERE opcdefault AND amname IN ('btree', 'hash')
-            AND (opcintype = type OR opcintype IN (SELECT casttarget FROM pg_cast WHERE (castsource, castmethod, castcontext) = (type, 'b', 'i'))))
+        FROM incomparable JOIN tables t ON t.oid = relation WHERE relreplident = 'f'
     UNION ALL SELECT t.oid, format('has the generated column %I in its replica identity, and that is not published', attname),
            'make a key of other columns its replica identity'
         FROM tables t JOIN pg_attribute ON attrelid = t.oid LEFT JOIN keys ON keys.oid = t.oid
@@ -36,18 +36,6 @@ keys AS (
     UNION ALL SELECT oid, format('forces row security, so role %I cannot read all rows', current_user),
            'name a role in --from that has BYPASSRLS, and that no application uses'
         FROM tables WHERE relforcerowsecurity AND row_security_active(oid)
-    -- An owner needs no right to change rows that nobody may change.
-    UNION ALL SELECT oid, format('has an owner who has given up %s, and PostgreSQL applies its changes as that owner', string_agg(needed, ', ')),
-           format('give it an owner whom no application uses, such as a new role keeper: ALTER TABLE %s OWNER TO keeper; GRANT ALL ON %s TO keeper', oid::regclass, oid::regclass)
-           -- The present owner's rights would go with the table.
-           || coalesce((SELECT format('; GRANT %s ON %s TO %s', string_agg(kept, ', '), t.oid::regclass, t.relowner::regrole)
-               FROM unnest('{SELECT,INSERT,UPDATE,DELETE,TRUNCATE}'::text[]) kept WHERE has_table_privilege(t.relowner, t.oid, kept) HAVING count(*) > 0), '')
-        FROM tables t, unnest('{SELECT,INSERT,UPDATE,DELETE,TRUNCATE}'::text[]) needed WHERE $7 AND NOT has_table_privilege(relowner, oid, needed)
-        AND (needed IN ('SELECT', 'INSERT')
-        OR needed IN ('UPDATE', 'DELETE') AND EXISTS (SELECT FROM pg_auth_members WHERE roleid = to_regrole('pg_write_all_data'))
-        OR EXISTS (SELECT FROM parents JOIN pg_class c ON c.oid = parent WHERE relation = t.oid AND needed IN (
-            SELECT privilege_type FROM aclexplode(coalesce(c.relacl, acldefault('r', c.relowner)))
-            UNION SELECT privilege_type FROM pg_attribute, aclexplode(attacl) WHERE attrelid = c.oid AND grantee <> t.relowner))) GROUP BY oid, relowner
     UNION ALL SELECT t.oid, format('belongs to the superuser %I, so %I cannot publish it', rolname, current_user),
            format('ALTER TABLE %s OWNER TO %I', t.oid::regclass, current_user)
         FROM tables t JOIN pg_roles r ON r.oid = relowner WHERE rolsuper AND NOT pg_has_role(relowner, 'USAGE')

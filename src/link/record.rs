@@ -61,10 +61,13 @@ pub(super) struct KeptRow {
 }
 
 /// The sequence values and the row counter of a closed side. A write there may change them.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct ClosedState {
     /// The last values of the sequences that were used. Arriving rows do not use any.
     pub(super) sequences: BTreeMap<String, i64>,
+    /// The values that a cut-over is setting. If it is killed then, each sequence has one of its two values.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) arriving: BTreeMap<String, i64>,
     /// The changed rows that PostgreSQL has counted. `None`: the side follows the other, whose changes count, too.
     pub(super) changes: Option<u64>,
 }
@@ -88,6 +91,8 @@ pub(super) struct LinkSettings {
     pub(super) servers: [Vec<(String, u16)>; 2],
     /// The basis of the last comparison, unless rows may have come to differ since.
     pub(super) compared: Option<[String; 2]>,
+    /// [`Link::publications`](super::Link::publications) at that comparison.
+    pub(super) compared_publications: [Option<(u32, String)>; 2],
     /// How the schemas differed right after the copy. Versions print some definitions differently.
     pub(super) known_differences: BTreeSet<String>,
     /// The roles that are copies of each other, each with a mark of the last password that both sides had.
@@ -104,6 +109,8 @@ pub(super) struct LinkSettings {
     pub(super) known_crashes: [i64; 2],
     /// A side may have gone back in time since. The agents read this.
     pub(super) is_in_doubt: bool,
+    /// `link drop` has passed its checks, so a missing part of the link is no sign of a restore.
+    pub(super) is_being_dropped: bool,
 }
 
 /// These are in a user mapping, because every role can read the link's tables.

@@ -29,24 +29,31 @@ impl Link<'_> {
         if !matches!(turn.phase, LinkPhase::Creating | LinkPhase::Copying) {
             self.unfinished(turn).map_or(Ok(()), Err)?;
         }
-        // An interrupted command may have removed the source's part.
-        if has_source && self.source_record().await?.is_none() && self.subscription(Source).await?.is_none() {
+        // An interrupted command may have removed some parts.
+        let (publishers, is_repeated) = (self.publishers(turn), self.settings().is_being_dropped);
+        let has_had_one_writer = turn.position.is_none() && publishers.len() == 1;
+        if has_source
+            && (is_repeated || has_had_one_writer)
+            && self.source_record().await?.is_none()
+            && self.subscription(Source).await?.is_none()
+        {
             return Ok(());
         }
         self.check_source().await?;
-        let publishers = self.publishers(turn);
         if !self.secrets.kept.is_empty() {
             return Err(LinkError::new("a repair still has to put rows back").next(self.repair_advice(&publishers)));
         }
         match publishers[..] {
             [] => self.check_closed(turn).await,
-            // An interrupted command may have removed a subscription.
-            [from, ..] if self.subscription(from).await?.is_none() => Ok(()),
+            _ if is_repeated && self.lost_part(&publishers).await?.is_some() => Ok(()),
             // Only a cut-over stores a position.
             [_] if turn.position.is_some() => self.check_former_writer(turn).await,
             [_] => Ok(()),
             // Changes on their way exist on one side only.
-            _ => self.catch_up(&publishers).await,
+            _ => {
+                self.lost_part(&publishers).await?.map_or(Ok(()), Err)?;
+                self.catch_up(&publishers).await
+            }
         }
     }
 
@@ -56,8 +63,9 @@ impl Link<'_> {
         let found = match Box::pin(compare::run(self)).await {
             Ok((found, _)) => found,
             Err(error) => {
-                self.check_closed(turn).await?;
-                return self.operator.warn(&format!("it is unknown whether {closed} has rows of its own: {error}"));
+                let unknown = format!("it is unknown whether {closed} has rows of its own");
+                let next = error.hint.clone().unwrap_or_else(|| "repeat the command".to_owned());
+                return Err(LinkError::new(unknown).because(error).next(next));
             }
         };
         let tables = Vec::from_iter(found.differences.iter().filter(|it| it.different_rows > 0).map(|it| &it.table));
@@ -106,6 +114,9 @@ pub async fn run(link: &Link<'_>, is_forced: bool) -> Result<Exit, LinkError> {
         return Ok(Exit::Done);
     }
     operator.record_change(&link.target.end.view).await?;
+    if !is_unused {
+        link.save(|settings| settings.is_being_dropped = true).await?;
+    }
     let mut notes = Vec::new();
     if let Ok(Some(side)) = &found {
         if link.is_overtaken().await? {

@@ -251,6 +251,10 @@ pub async fn run(link: &Link<'_>, keep: &str, save: Option<&Path>) -> Result<Exi
     if path.symlink_metadata().is_ok() {
         return Err(LinkError::usage(format!("{} exists already", path.display())).next("name a new file with --save"));
     }
+    if link.settings().is_both_ways && !link.settings().is_last_wins {
+        link.operator
+            .warn(&format!("changes of {other} that are on their way reach {kept} first, and are then kept"))?;
+    }
     if !link.confirm(&format!("replace the differing rows of {other} by those of {kept}")).await? {
         return Ok(Exit::Done);
     }

@@ -90,11 +90,21 @@ struct StandIn {
 }
 
 impl StandIn {
-    fn new(table: &LinkTable) -> Self {
+    /// `None`: the owner itself can use these rights on all rows.
+    fn new(table: &LinkTable, needed: &[&str]) -> Option<Self> {
         let name = format!("{PREFIX}stand_in_{}", random::short_id());
-        let passes = if table.limits_owner { "BYPASSRLS" } else { "" };
-        let creation = format!("CREATE ROLE {name} {passes} IN ROLE {};", escape_identifier(&table.owner));
-        Self { creation, removal: format!("DROP ROLE {name}"), name }
+        // An owner who has given up a right can take it back, so its code gains nothing by that right.
+        let lacking = table.owner_lacks.iter().filter(|right| needed.contains(&right.as_str()));
+        let mut rights = Vec::from_iter(lacking.map(|right| format!("{right} ON {}", table.sql())));
+        rights.extend(table.is_schema_closed.then(|| format!("USAGE ON SCHEMA {}", table.schema_sql())));
+        if rights.is_empty() && !table.forces_row_security {
+            return None;
+        }
+        let passes = if table.forces_row_security { "BYPASSRLS" } else { "" };
+        let mut creation = format!("CREATE ROLE {name} {passes} IN ROLE {};", escape_identifier(&table.owner));
+        creation.extend(rights.iter().map(|right| format!("GRANT {right} TO {name};")));
+        let revocations = String::from_iter(rights.iter().map(|right| format!("REVOKE {right} FROM {name};")));
+        Some(Self { creation, removal: format!("{revocations} DROP ROLE {name}"), name })
     }
 }
 
@@ -115,7 +125,7 @@ impl LinkDatabase {
             );
             self.run(&create).await?;
         }
-        let stand_in = table.limits_owner.then(|| StandIn::new(table));
+        let stand_in = StandIn::new(table, &["SELECT"]);
         let stand_in = stand_in.map(|it| format!("{} ALTER FUNCTION {function} OWNER TO {};", it.creation, it.name));
         let begin = format!("BEGIN; {} SET TRANSACTION READ ONLY", stand_in.unwrap_or_default());
         Ok((begin, format!("SELECT * FROM {function}({})", escape_literal(query))))
@@ -145,26 +155,6 @@ impl LinkDatabase {
             .await
     }
 
-    /// The role for [`Self::write`]. `None`: the owner itself may write all rows.
-    async fn writing_role(&self, table: &LinkTable) -> Result<Option<StandIn>, LinkError> {
-        const RIGHTS: &str = "SELECT, INSERT, DELETE";
-        let lacks_right = format!(
-            "SELECT FROM pg_class, unnest(string_to_array('{RIGHTS}', ', ')) needed \
-             WHERE oid = {} AND NOT has_table_privilege(relowner, oid, needed)",
-            table.oid
-        );
-        if !self.has(&lacks_right).await? {
-            return Ok(table.limits_owner.then(|| StandIn::new(table)));
-        }
-        // An owner who has given up a right can take it back, so its code gains nothing by that right.
-        let StandIn { name, creation, removal } = StandIn::new(table);
-        Ok(Some(StandIn {
-            creation: format!("{creation} GRANT {RIGHTS} ON {} TO {name};", table.sql()),
-            removal: format!("REVOKE {RIGHTS} ON {} FROM {name}; {removal}", table.sql()),
-            name,
-        }))
-    }
-
     /// Runs a statement that returns text as the table's owner, in the open transaction of a superuser. A refresh is a
     /// security-restricted operation, which can leave no trigger or cursor for the commit to run. The owner cannot
     /// name the view, because it may not use the schema. Another role than a superuser runs the statement itself.
@@ -173,7 +163,7 @@ impl LinkDatabase {
             return self.slowly(statement).await;
         }
         let view = "MATERIALIZED VIEW pgherd_link_repair.written";
-        let (creation, owner, removal) = match self.writing_role(table).await? {
+        let (creation, owner, removal) = match StandIn::new(table, &["SELECT", "INSERT", "DELETE"]) {
             Some(StandIn { name, creation, removal }) => (creation, name, removal),
             None => (String::new(), escape_identifier(&table.owner), String::new()),
         };

@@ -176,6 +176,7 @@ impl Link<'_> {
         let mut missing = self.transfer_schema().await?;
         target.run(&filled(WITH_CODE, &code)).await?;
         target.run(&roles.texts(RoleItem::Database).join("; ")).await?;
+        self.close_catalog().await?;
         let copy = self.definitions(Target).await?;
         let absent = original.keys().filter(|object| !copy.contains_key(*object));
         missing.extend(absent.map(|object| format!("{object} has not arrived")));

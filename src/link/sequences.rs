@@ -84,9 +84,12 @@ impl Link<'_> {
             "SELECT setval(name, (it->>1)::int8, (it->>2)::bool)::text FROM jsonb_array_elements({values}) it, \
              to_regclass(it->>0) name WHERE name IS NOT NULL"
         );
+        let (sequences, before) = (used(&found), self.settings().closed);
+        let setting = before.map(|before| ClosedState { arriving: sequences.clone(), ..before });
+        self.save(|settings| settings.closed = setting).await?;
         let count = self.on(to).texts(&format!("{}; {set}", fence(&self.pair.id, turn))).await?.len();
         // Both sides have these values now, so they fit the side that stays closed, whichever that is.
-        let closed = ClosedState { sequences: used(&found), changes: None };
+        let closed = ClosedState { sequences, ..ClosedState::default() };
         self.save(|settings| settings.closed = Some(closed)).await.map(|()| count)
     }
 
@@ -97,8 +100,8 @@ impl Link<'_> {
             relations()
         );
         let obstacle = |name: &String| {
-            let text =
-                format!("{}: sequence {name} does not simply count upwards, so it is not divided", self.label(Source));
+            let why = "cycles, descends, has a larger increment or a maximum below 32767";
+            let text = format!("{}: sequence {name} {why}, so it is not divided", self.label(Source));
             LinkObstacle::new(text, "replace it").unless_accepted(Risk::Sequences)
         };
         Ok(self.on(Source).texts(&query).await?.iter().map(obstacle).collect())

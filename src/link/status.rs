@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use postgres_protocol::escape::escape_identifier;
+use postgres_protocol::escape::{escape_identifier, escape_literal};
 use tokio::time::Instant;
 
 use super::error::{LinkError, Look};
-use super::record::LinkSideRow;
+use super::record::{LinkSideRow, Risk};
 use super::tables::{LinkTables, relations, shown_name, uncarried};
 use super::write_lock::WriteLock;
 use super::{Link, TargetCluster};
@@ -71,35 +71,60 @@ impl Link<'_> {
             None => return self.check_stream(from).await,
             Some(_) if !missing.is_empty() => format!("the rows of {} on {label} are not carried", some_of(&missing)),
             Some(unready) if !unready.is_empty() => format!("the copy of {} is not complete", some_of(&unready)),
-            Some(_) => return Ok(()),
+            Some(_) => return self.check_actions(from).await,
         };
         Err(LinkError::new(text).next(self.command("refresh")))
     }
 
+    /// Fails if somebody has made the publication leave out a kind of change.
+    async fn check_actions(&self, from: LinkSide) -> Result<(), LinkError> {
+        let (name, all) = (&self.object, "pubinsert AND pubupdate AND pubdelete AND pubtruncate");
+        if !self.on(from).has(&format!("SELECT FROM pg_publication WHERE pubname = '{name}' AND NOT ({all})")).await? {
+            return Ok(());
+        }
+        self.record_comparison(None).await?;
+        let error = LinkError::new(format!("the publication on {} leaves out some kinds of changes", self.label(from)));
+        Err(error.next(format!("ALTER PUBLICATION {name} SET (publish = 'insert, update, delete, truncate')")))
+    }
+
     /// Fails if a part of this direction is missing or switched off.
     pub(super) async fn check_stream(&self, from: LinkSide) -> Result<(), LinkError> {
-        let (publisher, subscriber) = (self.label(from), self.label(from.other()));
-        let lost = match (self.subscription(from).await?, self.slot(from).await?) {
-            (None, _) => format!("{subscriber} has lost the subscription"),
-            (_, None) => format!("{publisher} has lost the slot"),
-            (_, Some(slot)) if slot.is_lost => format!("{publisher} has removed WAL that the link needs"),
-            _ if !self.has_publication(from).await? => format!("{publisher} has lost the publication"),
-            (Some(found), _) if !found.is_enabled => {
-                self.doubt().await?;
-                let error = LinkError::new(format!("the subscription on {subscriber} is disabled"));
-                return Err(error.next(format!("{} && {}", self.command("refresh"), self.command("compare"))));
-            }
-            (Some(_), Some(_)) => return Ok(()),
-        };
+        self.lost_part(&[from]).await?.map_or(Ok(()), Err)?;
+        if self.subscription(from).await?.is_none_or(|found| found.is_enabled) {
+            return Ok(());
+        }
+        self.doubt().await?;
+        let error = LinkError::new(format!("the subscription on {} is disabled", self.label(from.other())));
+        Err(error.next(format!("{} && {}", self.command("refresh"), self.command("compare"))))
+    }
+
+    /// The first part that is missing for these publishers, and without which the link cannot go on.
+    pub(super) async fn lost_part(&self, publishers: &[LinkSide]) -> Result<Option<LinkError>, LinkError> {
+        for from in publishers.iter().copied() {
+            let (publisher, subscriber) = (self.label(from), self.label(from.other()));
+            let lost = match (self.subscription(from).await?, self.slot(from).await?) {
+                (None, _) => format!("{subscriber} has lost the subscription"),
+                (_, None) => format!("{publisher} has lost the slot"),
+                (_, Some(slot)) if slot.is_lost => format!("{publisher} has removed WAL that the link needs"),
+                _ if !self.has_publication(from).await? => format!("{publisher} has lost the publication"),
+                (Some(_), Some(_)) => continue,
+            };
+            return self.give_up(lost).await.map(Some);
+        }
+        Ok(None)
+    }
+
+    async fn give_up(&self, lost: String) -> Result<LinkError, LinkError> {
         // A part that is made again by hand skips changes.
         self.record_comparison(None).await?;
-        let next = match self.settings().is_both_ways {
+        // After a cut-over, the closed side may have rows of its own.
+        let next = match self.settings().is_both_ways || self.pair.read().await?.position.is_some() {
             true => {
                 format!("the link cannot go on, and each side keeps its own rows: {} --force", self.command("drop"))
             }
             false => format!("the link cannot go on: {}", self.command("drop")),
         };
-        Err(LinkError::new(lost).next(next))
+        Ok(LinkError::new(lost).next(next))
     }
 
     /// Fails with the cause if it is known why the changes of this side cannot be applied.
@@ -133,7 +158,12 @@ impl Link<'_> {
         let Some((table, key)) = first else { return Ok(()) };
         let (name, key, publisher) = (table.shown(), table.shown_key(key), self.label(from));
         let text = format!("the row {key} of table {name} on {subscriber} has a unique value that {publisher} sends");
-        Err(LinkError::new(text).next(self.repair_advice(publishers)))
+        let next = match self.pair.read().await?.phase == LinkPhase::Copying {
+            // A repair needs a complete link.
+            true => format!("delete that row on {subscriber}; then: {}", self.command("create")),
+            false => self.repair_advice(publishers),
+        };
+        Err(LinkError::new(text).next(next))
     }
 
     /// PostgreSQL's last error of the subscription to this side, which the agent of a cluster finds in the log. Waits
@@ -211,9 +241,15 @@ impl Link<'_> {
                     lock.opening(&database.address.dbname, found.open_limit),
                 ),
                 (false, true) => {
-                    let close =
-                        format!("ALTER DATABASE {} CONNECTION LIMIT 0", escape_identifier(&database.address.dbname));
-                    ("is open, although the link does not carry its writes", lock.passed_by(&close))
+                    let name = &database.address.dbname;
+                    let close = format!(
+                        "BEGIN READ WRITE; ALTER DATABASE {} CONNECTION LIMIT 0; COMMIT; \
+                         SELECT pg_terminate_backend(pid) FROM pg_stat_activity JOIN pg_user USING (usesysid) \
+                         WHERE datname = {} AND backend_type = 'client backend' AND NOT usesuper AND pid <> pg_backend_pid()",
+                        escape_identifier(name),
+                        escape_literal(name)
+                    );
+                    ("is open, although the link does not carry its writes", close)
                 }
             };
             self.record_comparison(None).await?;
@@ -261,7 +297,9 @@ impl Link<'_> {
         }
         self.check_source().await?;
         entry.problems.extend(self.check_limits(turn).await.err().iter().map(remark));
-        entry.problems.extend(self.check_closed(turn).await.err().iter().map(remark));
+        if entry.problems.is_empty() {
+            entry.problems.extend(self.check_closed(turn).await.err().iter().map(remark));
+        }
         let (publishers, settings) = (self.publishers(turn), self.settings());
         let to_do = |text: String, next: String| LinkRemark { text, next: Some(next) };
         if publishers.is_empty() {
@@ -269,8 +307,18 @@ impl Link<'_> {
             entry.remarks.push(to_do("there is no way back".to_owned(), self.command("drop")));
             return Ok(());
         }
+        // No other advice would work.
+        if let Some(lost) = self.lost_part(&publishers).await? {
+            entry.state = LinkStateWord::Stopped;
+            return Err(lost);
+        }
         Box::pin(self.examine_streams(&publishers, entry)).await?;
         Box::pin(self.examine_conflicts(entry)).await?;
+        for from in publishers.iter().filter(|_| !settings.accepted.contains(&Risk::Code)) {
+            let code = Box::pin(self.limited_owner(*from)).await?.into_iter().flat_map(|(_, code)| code);
+            let accept = format!("{} --accept code", self.command("refresh"));
+            entry.problems.extend(code.map(|it| to_do(it.text, format!("{}; or: {accept}", it.next))));
+        }
         if !self.secrets.kept.is_empty() {
             entry
                 .problems
@@ -351,7 +399,13 @@ pub async fn list<'a>(target: &'a TargetCluster<'a>) -> Result<(LinkList, Exit),
             Some(side) if side.is_target => {
                 let link = target.link(&name).await?;
                 let mut entry = link.entry().await?;
-                if [LinkStateWord::Streaming, LinkStateWord::Behind, LinkStateWord::Stopped].contains(&entry.state) {
+                let can_compare = match entry.state {
+                    LinkStateWord::Stopped => {
+                        matches!(link.lost_part(&link.publishers(&link.pair.read().await?)).await, Ok(None))
+                    }
+                    state => [LinkStateWord::Streaming, LinkStateWord::Behind].contains(&state),
+                };
+                if can_compare {
                     entry.problems.extend(link.check_history().await.err().iter().map(remark));
                 }
                 list.links.push(entry);

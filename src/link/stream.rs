@@ -35,6 +35,9 @@ const SENDER: &str = "-c row_security=off -c statement_timeout=0 -c idle_in_tran
                       -c datestyle=ISO -c intervalstyle=postgres -c extra_float_digits=3 -c role=none \
                       -c default_transaction_read_only=off";
 
+/// From this version on, `transaction_timeout` exists. It also ends the processes of a subscription.
+const LIMITS_TRANSACTIONS: u32 = 170_000;
+
 /// How long the processes of a disabled subscription may take to end.
 const STOP_LIMIT: Duration = Duration::from_secs(20);
 
@@ -70,8 +73,10 @@ fn keepalive(is_copying: bool) -> Keepalive {
     Keepalive::for_ttl(TTL[usize::from(is_copying)])
 }
 
-fn sender_options(is_copying: bool) -> String {
-    format!("{} {SENDER}", keepalive(is_copying).server_options())
+/// `version`: that of the publisher.
+fn sender_options(is_copying: bool, version: u32) -> String {
+    let newer = if version >= LIMITS_TRANSACTIONS { " -c transaction_timeout=0" } else { "" };
+    format!("{} {SENDER}{newer}", keepalive(is_copying).server_options())
 }
 
 impl Link<'_> {
@@ -153,7 +158,8 @@ impl Link<'_> {
 
     /// The connection string of the subscription, as a constant.
     pub(super) async fn connection(&self, from: LinkSide, is_copying: bool) -> Result<String, LinkError> {
-        let (publisher, options) = (self.on(from), sender_options(is_copying));
+        let publisher = self.on(from);
+        let options = sender_options(is_copying, publisher.facts().await?.version);
         let (address, mut keywords) = (&publisher.address, Keywords::new());
         let mut own = keepalive(is_copying).keywords(&keywords);
         if self.cluster(from).is_some() {
@@ -174,6 +180,29 @@ impl Link<'_> {
         Ok(escape_literal(&Vec::from_iter(pairs).join(" ")))
     }
 
+    /// Lets the role that owns the subscription on this side work for long. The limit stays for all other roles.
+    async fn lift_transaction_limit(&self, side: LinkSide) -> Result<(), LinkError> {
+        let (database, facts) = (self.on(side), self.on(side).facts().await?);
+        let in_files =
+            "UNION ALL SELECT 0, setting FROM pg_file_settings WHERE name = 'transaction_timeout' AND applied";
+        let limit = format!(
+            "SELECT it <> '0' FROM (SELECT 1 + sign(setdatabase::int8) + 2 * sign(setrole::int8), split_part(it, '=', 2) \
+               FROM pg_db_role_setting, unnest(setconfig) it WHERE it ~ '^transaction_timeout=' \
+               AND setrole IN (0, quote_ident(current_user)::regrole) \
+               AND setdatabase IN (0, (SELECT oid FROM pg_database WHERE datname = current_database())) \
+             {}) limits (rank, it) ORDER BY rank DESC LIMIT 1",
+            if facts.is_superuser { in_files } else { "" }
+        );
+        if facts.version < LIMITS_TRANSACTIONS || database.value::<Option<bool>>(&limit).await? != Some(true) {
+            return Ok(());
+        }
+        let name = escape_identifier(&database.address.dbname);
+        let lift = format!("ALTER ROLE CURRENT_USER IN DATABASE {name} SET transaction_timeout = 0");
+        self.operator
+            .warn(&format!("a time limit would stop the subscription, so {} gets: {lift}", database.label()))?;
+        database.run(&lift).await
+    }
+
     /// Creates the subscription disabled, or gives it the present addresses, password and settings. `is_copying`: it
     /// is to copy tables next.
     pub(super) async fn subscribe(&self, from: LinkSide, is_copying: bool) -> Result<(), LinkError> {
@@ -181,10 +210,12 @@ impl Link<'_> {
         let connection = self.connection(from, is_copying).await?;
         let mut options = format!("synchronous_commit = {}", if settings.is_fast { "off" } else { "on" });
         if subscriber.facts().await?.version >= APPLIES_AS_OWNER {
-            options += &format!(", run_as_owner = {}", self.must_pass_row_security(from).await?);
+            options += &format!(", run_as_owner = {}", self.must_pass_owners(from).await?);
         }
+        self.lift_transaction_limit(from.other()).await?;
         if self.cluster(from).is_some() {
-            let (verifier, sender) = (scram_sha_256(self.secrets.password.as_bytes()), sender_options(is_copying));
+            let verifier = scram_sha_256(self.secrets.password.as_bytes());
+            let sender = sender_options(is_copying, self.on(from).facts().await?.version);
             // Some minor versions of the subscriber replace `options`, so the role has them, too.
             let changes = sender.split_whitespace().filter(|word| *word != "-c").map(|it| format!("SET {it}"));
             let changes = changes.chain([format!("PASSWORD {}", escape_literal(&verifier))]);

@@ -32,7 +32,13 @@ pub(super) struct LinkTable {
     name: String,
     pub(super) owner: String,
     /// With `FORCE ROW LEVEL SECURITY`, its owner cannot read or write all rows.
-    pub(super) limits_owner: bool,
+    pub(super) forces_row_security: bool,
+    /// The rights to read and write that its owner has given up.
+    pub(super) owner_lacks: Vec<String>,
+    /// A change may arrive that needs one of these rights.
+    is_lack_felt: bool,
+    /// Its owner may not use its schema.
+    pub(super) is_schema_closed: bool,
     /// Schema and name of the partitioned tables above it.
     ancestors: Vec<(String, String)>,
     /// In the order of their names, without generated ones.
@@ -53,11 +59,36 @@ pub(super) fn shown_name(schema: &str, name: &str) -> String {
 impl LinkTable {
     /// Its name in a statement.
     pub(super) fn sql(&self) -> String {
-        format!("{}.{}", escape_identifier(&self.schema), escape_identifier(&self.name))
+        format!("{}.{}", self.schema_sql(), escape_identifier(&self.name))
     }
 
     pub(super) fn shown(&self) -> String {
         shown_name(&self.schema, &self.name)
+    }
+
+    pub(super) fn schema_sql(&self) -> String {
+        escape_identifier(&self.schema)
+    }
+
+    /// Whether its owner lacks a right that a subscription needs.
+    pub(super) fn has_unfit_owner(&self) -> bool {
+        self.is_lack_felt || self.is_schema_closed
+    }
+
+    /// Whether a subscription cannot apply its changes as its owner.
+    pub(super) fn limits_owner(&self) -> bool {
+        self.forces_row_security || self.has_unfit_owner()
+    }
+
+    /// Why it [limits its owner](Self::limits_owner): the words after its name.
+    pub(super) fn shown_limit(&self) -> String {
+        if self.forces_row_security {
+            "forces row security".to_owned()
+        } else if self.is_schema_closed {
+            "has an owner who may not use its schema".to_owned()
+        } else {
+            format!("has an owner who has given up {}", self.owner_lacks.join(", "))
+        }
     }
 
     /// Whether `--exclude` means it with this text.

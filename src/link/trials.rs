@@ -6,10 +6,11 @@ use serde::Deserialize;
 use super::Link;
 use super::database::filled;
 use super::error::LinkError;
-use super::obstacles::LinkObstacle;
+use super::obstacles::{APPLIES_AS_OWNER, LinkObstacle};
 use super::record::Risk;
-use super::tables::{LinkTables, oids};
+use super::tables::{LinkTable, LinkTables, oids};
 use pgherd_cluster::link::LinkSide::{Source, Target};
+use pgherd_config::backup::shell_quote;
 
 /// The rows of a table on which its expressions are tried.
 const SAMPLE: usize = 1_000;
@@ -21,6 +22,12 @@ struct TableExpression {
     expression: String,
     /// The statements that give its functions a search path.
     advice: String,
+    /// Its functions do not depend on the search path of the session.
+    has_paths: bool,
+    /// The table's owner may use the schemas of its functions, which only the trial needs.
+    owner_can_name: bool,
+    /// The statements that let the table's owner run its functions, if it may not.
+    missing_grants: Option<String>,
 }
 
 impl Link<'_> {
@@ -46,13 +53,34 @@ impl Link<'_> {
         let trusts_code = self.settings().accepted.contains(&Risk::Code).to_string();
         let query = filled(include_str!("expressions.sql"), &[&oids(tables.values()), &trusts_code]);
         let (source, mut found) = (self.on(Source), Vec::new());
-        for TableExpression { relation, expression, advice } in source.rows(&query).await? {
-            let Some(table) = tables.values().find(|table| table.oid == relation) else { continue };
+        let applies_as_owner = self.target.server.facts().await?.version >= APPLIES_AS_OWNER
+            && !tables.values().any(LinkTable::limits_owner);
+        for it in source.rows::<TableExpression>(&query).await? {
+            let Some(table) = tables.values().find(|table| table.oid == it.relation) else { continue };
+            let (label, name, expression) = (source.label(), table.shown(), &it.expression);
+            let failure =
+                |cause: &str| format!("{label}: the copy of table {name} would fail at {expression}: {cause}");
             let values = format!("SELECT ROW({expression})::text AS it FROM ONLY {} LIMIT {SAMPLE}", table.sql());
-            if let Err(error) = source.read::<u64>(table, &format!("SELECT count(it)::text FROM ({values}) s")).await {
-                let (label, name, cause) = (source.label(), table.shown(), error.causes.join(": "));
-                let text = format!("{label}: the copy of table {name} would fail at {expression}: {cause}");
-                found.push(LinkObstacle::new(text, advice));
+            let tried = match it.missing_grants {
+                Some(grants) if applies_as_owner => {
+                    let text = failure(&format!("its owner {} may not run that", table.owner));
+                    let next = format!("if the owner may have that right: {grants}");
+                    found.push(LinkObstacle::new(text, next).or(&format!("--exclude {}", shell_quote(&name))));
+                    continue;
+                }
+                None if it.owner_can_name => {
+                    source.read::<u64>(table, &format!("SELECT count(it)::text FROM ({values}) s")).await
+                }
+                Some(_) | None => Ok(Vec::new()),
+            };
+            match tried {
+                Err(error) => found.push(LinkObstacle::new(failure(&error.causes.join(": ")), it.advice)),
+                Ok(rows) if it.has_paths || rows.iter().any(|count| *count > 0) => {}
+                Ok(_) => self.operator.warn(&format!(
+                    "{label}: {expression} of table {name} could not be tried. It would stop the link if it \
+                     needs a search path; this prevents that: {}",
+                    it.advice
+                ))?,
             }
         }
         Ok(found)

@@ -110,7 +110,8 @@ async fn warn_of_links(session: &ClusterSession<'_>, view: &ClusterView, leader:
     for database in reports.remove(leader).into_iter().flatten().flat_map(|it| it.health.linked_databases) {
         session.warn(&format!(
             "database {database} has a link, which the restore stops. If this cluster sends changes, the link ends; \
-             otherwise it lacks the later rows until a repair. Afterwards, see: pgherdctl link list"
+             otherwise it lacks the later rows until a repair. A database that a later cut-over has closed is open \
+             again. Afterwards, see: pgherdctl link list"
         ))?;
     }
     Ok(())

@@ -15,6 +15,9 @@ use pgherd_cluster::link::LinkSide::{self, Source, Target};
 /// From this version on, each membership has its own options `INHERIT` and `SET`.
 const HAS_MEMBERSHIP_OPTIONS: u32 = 160_000;
 
+/// The predefined roles whose members may read or change the tables of every database.
+const OF_ALL_DATA: [&str; 2] = ["pg_read_all_data", "pg_write_all_data"];
+
 /// What a cut-over would change for the roles.
 #[derive(Debug, Default)]
 pub(super) struct AccessReview {
@@ -116,7 +119,9 @@ impl RolePair<'_> {
 
     fn name_missing(&self, role: &RoleAccess, found: &mut AccessReview) {
         let (here, name) = (&self.new_side().label, &role.quoted);
-        if self.is_used(&role.name) {
+        // A permission of such a role is a difference of its own.
+        let is_idle = self.writer == Target && !(role.can_log_in || role.has_login || role.is_connected);
+        if self.is_used(&role.name) && !is_idle {
             let next = if self.writer == Source { self.refresh } else { "create it there" };
             let obstacle = unequal(format!("{here} lacks role {name}, which uses the database"), next.to_owned());
             found.obstacles.push(if role.is_connected { obstacle.unless_accepted(Risk::Logins) } else { obstacle });
@@ -172,7 +177,13 @@ impl RolePair<'_> {
             let text = format!("{here}: role {name} has other settings than on {there}: {names}");
             found.obstacles.push(unequal(text, "make them equal; psql shows them with \\drds".to_owned()));
         }
-        if let Some(rights) = surplus(old, new) {
+        let is_lost = |right: &&str| old.memberships.contains_key(*right) && !new.special_rights.contains(*right);
+        let lost = listed(OF_ALL_DATA.into_iter().filter(is_lost).map(str::to_owned));
+        if !lost.is_empty() && !new.is_superuser && old.has_login {
+            let text = format!("{here}: role {name} is no member of {lost}, unlike on {there}");
+            let grant = self.lock.passed_by(&format!("GRANT {lost} TO {name}"));
+            found.obstacles.push(unequal(text, format!("if that may apply to all databases of {here}: {grant}")));
+        } else if let Some(rights) = surplus(old, new) {
             found.warnings.push(format!("role {name} will lack its special rights on {here}: {rights}"));
         }
         // The way back returns the special rights that the move has left out.

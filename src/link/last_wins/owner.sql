@@ -74,7 +74,8 @@ BEGIN
             WHEN insufficient_privilege THEN
                 IF present IS NULL OR refusal IS NOT NULL THEN
                     RAISE insufficient_privilege USING MESSAGE = format(
-                        '%s; role %I applies this change, so it needs the rights to read and write %s', SQLERRM, current_user, NEW.relation);
+                        '%s; role %I applies this change, so it needs the rights to read and write %s. If it is the former owner, '
+                        'grant these rights, run link refresh, and revoke them again', SQLERRM, current_user, NEW.relation);
                 END IF;
                 refusal := SQLERRM;
         END;
@@ -102,7 +103,7 @@ DO $$ DECLARE role text; BEGIN
         WHERE grantee <> 0 AND pg_get_userbyid(grantee) <> current_user
         AND grantee <> (SELECT relowner FROM pg_class WHERE oid = $7::regclass) UNION SELECT 'PUBLIC'
     LOOP
-        EXECUTE format('REVOKE ALL ON pgherd_link.versions$1, pgherd_link.changes$1, %s FROM %s', $7, role);
+        EXECUTE format('REVOKE ALL ON pgherd_link.versions$1, pgherd_link.changes$1, %s, %s FROM %s', $7, pg_get_serial_sequence($7, 'id'), role);
         EXECUTE format('REVOKE ALL ON FUNCTION pgherd_link.send$1, pgherd_link.receive$1 FROM %s', role);
     END LOOP;
 END $$;

@@ -3,6 +3,13 @@
 CREATE SEQUENCE pgherd_link.floor MINVALUE 0;
 -- A row for each change that a constraint across rows or a missing right has kept out. The agents read this table.
 CREATE TABLE pgherd_link.blocked (at timestamptz NOT NULL DEFAULT clock_timestamp());
+-- Default privileges may have let other roles write.
+DO $$ DECLARE role text; BEGIN
+    FOR role IN SELECT DISTINCT coalesce(nullif(grantee, 0::oid)::regrole::text, 'PUBLIC')
+        FROM pg_default_acl, aclexplode(defaclacl) WHERE pg_get_userbyid(grantee) <> current_user
+    LOOP EXECUTE 'REVOKE ALL ON pgherd_link.floor, pgherd_link.blocked FROM ' || role;
+    END LOOP;
+END $$;
 GRANT SELECT ON pgherd_link.floor, pgherd_link.blocked TO PUBLIC;
 -- A subscription and a repair write under an origin, and their changes are not sent back.
 CREATE FUNCTION pgherd_link.is_arriving() RETURNS bool LANGUAGE sql SECURITY DEFINER
@@ -63,9 +70,13 @@ GRANT EXECUTE ON FUNCTION pgherd_link.is_arriving, pgherd_link.columns, pgherd_l
     pgherd_link.write_row TO PUBLIC;
 -- The kept rows have a schema of their own, which outlasts the link. Another owner of it could plant code there.
 CREATE SCHEMA IF NOT EXISTS pgherd_conflicts;
-DO $$ BEGIN
+DO $$ DECLARE role text; BEGIN
     IF EXISTS (SELECT FROM pg_namespace JOIN pg_roles r ON r.oid = nspowner WHERE nspname = 'pgherd_conflicts' AND NOT rolsuper) THEN
         RAISE 'the schema pgherd_conflicts belongs to a user; rename it';
     END IF;
+    FOR role IN SELECT DISTINCT coalesce(nullif(grantee, 0::oid)::regrole::text, 'PUBLIC') FROM pg_namespace, aclexplode(nspacl)
+        WHERE nspname = 'pgherd_conflicts' AND grantee <> nspowner
+    LOOP EXECUTE 'REVOKE CREATE ON SCHEMA pgherd_conflicts FROM ' || role;
+    END LOOP;
 END $$;
 GRANT USAGE ON SCHEMA pgherd_conflicts TO PUBLIC

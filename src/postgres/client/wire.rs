@@ -418,8 +418,11 @@ impl WireConnection {
                     None => {}
                 }
             }
-            if self.stream.read_buf(&mut self.buffer).await.map_err(broken)? == 0 {
-                return Err(broken("the server closed the connection"));
+            match self.stream.read_buf(&mut self.buffer).await {
+                // A server that was killed has not ended TLS, and rustls explains that to programmers.
+                Err(error) if error.kind() != std::io::ErrorKind::UnexpectedEof => return Err(broken(error)),
+                Ok(0) | Err(_) => return Err(broken("the server closed the connection")),
+                Ok(_) => {}
             }
         }
     }

@@ -20,6 +20,7 @@ mod judge;
 mod last_wins;
 mod load;
 mod moving;
+mod owners;
 mod protections;
 mod refusals;
 mod trials;
@@ -157,7 +158,7 @@ fn link(cluster: &Cluster, words: &str, code: i32, texts: &[&str]) -> String {
 
 /// The statements in the advice.
 fn advised(printed: &str) -> Vec<String> {
-    let statement = regex_lite::Regex::new(r#"(?m)^  (?:->|or) (?:.*such as: )?([A-Z]{4}.*)"#).unwrap();
+    let statement = regex_lite::Regex::new(r#"(?m)^  (?:->|or) (?:.*such as: )?([A-Z]{3}[A-Z ].*)"#).unwrap();
     statement.captures_iter(printed).map(|found| found[1].to_owned()).collect()
 }
 

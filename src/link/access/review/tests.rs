@@ -9,6 +9,7 @@ fn role(name: &str) -> (String, RoleAccess) {
         name: name.to_owned(),
         quoted: name.to_owned(),
         has_rights: true,
+        has_login: true,
         may_connect: true,
         can_log_in: true,
         verifier: Some("SCRAM$first$keys".to_owned()),
@@ -16,6 +17,11 @@ fn role(name: &str) -> (String, RoleAccess) {
         ..RoleAccess::default()
     };
     (name.to_owned(), role)
+}
+
+/// A role with rights that nobody can use.
+fn idle() -> RoleAccess {
+    RoleAccess { can_log_in: false, has_login: false, ..role("idle").1 }
 }
 
 fn app(roles: &mut BTreeMap<String, RoleAccess>) -> &mut RoleAccess {
@@ -65,7 +71,7 @@ fn only_a_password_that_the_link_has_copied_is_replaced() {
 fn each_other_difference_is_named() {
     let shared: Change = |it| it.get_mut("team").unwrap().reaches_further = true;
     let owner: Change = |it| app(it).is_owner = true;
-    let rows: [(LinkSide, [Change; 2], &str); 13] = [
+    let rows: [(LinkSide, [Change; 2], &str); 15] = [
         (Source, [SAME, SAME], ""),
         (Source, [MEMBER, SAME], "role app is no member of team, unlike on old -> GRANT team TO app"),
         (
@@ -84,9 +90,15 @@ fn each_other_difference_is_named() {
         ),
         (Source, [|it| drop(it.remove("app")), SAME], "role app can use the database, and old has no such role"),
         (Source, [SPECIAL, SAME], "role app will lack its special rights on demo: CREATEROLE"),
+        (
+            Source,
+            [|it| app(it).memberships.extend([("pg_read_all_data".to_owned(), PLAIN)]), SAME],
+            "-> if that may apply to all databases of demo: GRANT pg_read_all_data TO app",
+        ),
         (Source, [SAME, SPECIAL], "Access demo: role app has special rights that it lacks on old: CREATEROLE"),
         (Source, [owner, SPECIAL], "Code old: the code of role app would get its special rights in demo: CREATEROLE"),
         (Target, [SPECIAL, SAME], ""),
+        (Target, [SAME, |it| it.extend([("idle".to_owned(), idle())])], ""),
     ];
     for (writer, changes, expected) in rows {
         let found = reviewed(writer, changes, true);

@@ -48,7 +48,7 @@ async fn a_repair_keeps_one_side_and_the_other_rows_of_both_transactions() {
         demo,
         "create shop --from-context west --both-ways --yes",
         1,
-        &["public.down does not", "public.blocks does not", "carries no large objects"],
+        &["public.down cycles, descends", "public.blocks cycles", "carries no large objects"],
     );
     link(
         demo,

@@ -38,10 +38,12 @@ const TRIALS: [&str; 16] = [
 ];
 
 /// Changes on the writer, in which `WHO` is a random login.
-const CHANGES: [&str; 24] = [
+const CHANGES: [&str; 26] = [
     "ALTER ROLE WHO PASSWORD 'second'",
     "CREATE ROLE eve LOGIN PASSWORD 'second' IN ROLE team",
     "GRANT team TO WHO",
+    "GRANT pg_read_all_data TO WHO",
+    "GRANT pg_write_all_data TO team",
     "REVOKE team FROM ann",
     "ALTER ROLE bob NOLOGIN",
     "ALTER ROLE ann VALID UNTIL '2001-01-01'",
@@ -91,7 +93,7 @@ fn verdicts(database: &Database) -> Vec<String> {
 }
 
 /// The operator does nothing that the command has not asked for: only a refusal leads to a change of the follower.
-fn cut_over(it: &Move, follower: &Database, option: &str, change: &str) {
+fn cut_over(it: &Move, [writer, follower]: [&Database; 2], option: &str, change: &str) {
     let attempt = || {
         it.link("compare shop", 0, &[]);
         let output = shell(&it.cluster, &format!("pgherdctl link cutover shop --yes {option}")).output().unwrap();
@@ -100,11 +102,16 @@ fn cut_over(it: &Move, follower: &Database, option: &str, change: &str) {
     for _ in 0..3 {
         let Some(refusal) = attempt() else { return };
         assert!(refusal.contains("there was no cut-over"), "{change}: {refusal}");
-        let statements = advised(&refusal);
+        // The cluster has no other database that the operator would have to consider.
+        let statements = advised(&regex_lite::Regex::new("if that may [^:]*: ").unwrap().replace_all(&refusal, ""));
         if refusal.contains("-> pgherdctl link refresh") {
             it.link("refresh shop --yes", 0, &[]);
+        } else if refusal.contains("role eve may have another password") {
+            // The operator has created this role on both sides, and so with two salts.
+            let verifier = writer.sql("SELECT rolpassword FROM pg_authid WHERE rolname = 'eve'");
+            follower.sql(&format!("BEGIN READ WRITE; ALTER ROLE eve PASSWORD '{verifier}'; COMMIT"));
         } else if statements.is_empty() {
-            follower.sql(&format!("BEGIN READ WRITE; {change}; COMMIT"));
+            follower.attempt(&format!("BEGIN READ WRITE; {change}; COMMIT")).expect(&refusal);
             it.link("refresh shop --yes", 0, &[]);
         }
         statements.iter().for_each(|statement| drop(follower.sql(statement)));
@@ -129,7 +136,7 @@ async fn each_role_can_do_what_it_could_before_the_cutover() {
         writer.sql(&change);
         let before = verdicts(writer);
         effective += usize::from(before != unchanged);
-        cut_over(&it, follower, option, &change);
+        cut_over(&it, [writer, follower], option, &change);
         assert_eq!(verdicts(follower), before, "after `{change}` and `cutover {option}`");
         sides.reverse();
     }

@@ -88,6 +88,9 @@ async fn decide_each_conflict(demo: &Cluster, sides: &[Database; 2]) {
     link(demo, "list", 0, &["west keeps", "TABLE pgherd_conflicts.app"]);
     for side in sides {
         assert_eq!(side.sql("SELECT count(*) FROM pgherd_link.versions_app"), "0");
+        let granted = "SELECT count(*) FROM pg_class, aclexplode(relacl) WHERE relnamespace::regnamespace::text ~ '^pgherd' \
+                       AND grantee = 'clerk'::regrole";
+        assert_eq!(side.sql(granted), "0", "default privileges do not apply to the link's objects");
         let stranger = side.with("user=clerk").attempt("TABLE pgherd_conflicts.app");
         assert!(stranger.unwrap_err().contains("permission denied"));
         assert_eq!(side.sql("SET ROLE pg_read_all_data; SELECT count(*) FROM pgherd_conflicts.app"), "0");
@@ -194,7 +197,8 @@ async fn the_later_commit_wins_and_the_other_row_is_kept() {
     let (sides, [_, demo]) = (start(&mut clusters).await, &clusters);
     sides[0].sql(&format!(
         "CREATE EXTENSION citext; CREATE ROLE clerk LOGIN PASSWORD '{PASSWORD}'; SET ROLE app; {WATCHFUL}; {ITEMS}; \
-         GRANT INSERT ON items TO clerk; RESET ROLE; ALTER DEFAULT PRIVILEGES GRANT ALL ON TABLES TO clerk"
+         GRANT INSERT ON items TO clerk; RESET ROLE; ALTER DEFAULT PRIVILEGES GRANT ALL ON TABLES TO clerk; \
+         ALTER DEFAULT PRIVILEGES GRANT ALL ON SEQUENCES TO clerk"
     ));
     link(demo, CREATE, 0, &["follow each other"]);
     decide_each_conflict(demo, &sides).await;

@@ -17,45 +17,6 @@ const USERS: [(&str, &str); 5] = [
     ("typed", "(i fine PRIMARY KEY)"),
 ];
 
-/// A change of the rights on a table of `app`, and the rights that its owner then lacks for the link.
-const RIGHTS: [(&str, &str); 7] = [
-    ("REVOKE INSERT ON NAME FROM app", "INSERT"),
-    ("REVOKE SELECT ON NAME FROM app", "SELECT"),
-    ("REVOKE ALL ON NAME FROM app; GRANT SELECT, INSERT ON NAME TO app", ""),
-    ("REVOKE DELETE, TRUNCATE ON NAME FROM app; GRANT DELETE ON NAME TO pg_monitor", "DELETE"),
-    ("REVOKE UPDATE ON NAME FROM app; GRANT UPDATE (i) ON NAME TO PUBLIC", "UPDATE"),
-    (
-        "CREATE TABLE NAME_all (i int PRIMARY KEY); ALTER TABLE NAME INHERIT NAME_all; REVOKE DELETE ON NAME FROM app",
-        "DELETE",
-    ),
-    (
-        "CREATE TABLE NAME_all (i int PRIMARY KEY) PARTITION BY LIST (i); ALTER TABLE NAME_all ATTACH PARTITION NAME DEFAULT; \
-         REVOKE UPDATE, DELETE ON NAME FROM app; REVOKE DELETE ON NAME_all FROM app",
-        "UPDATE",
-    ),
-];
-
-fn try_rights_of_owners(it: &Move) {
-    it.old.sql("CREATE SCHEMA rights AUTHORIZATION app");
-    for (index, (change, _)) in RIGHTS.iter().enumerate() {
-        let statements = format!("SET ROLE app; CREATE TABLE NAME (i int PRIMARY KEY); {change}");
-        it.old.sql(&statements.replace("NAME", &format!("rights.t{index}")));
-    }
-    let refused = it.link("create shop SOURCE --yes", 1, &[]);
-    for (index, (change, lacking)) in RIGHTS.iter().enumerate() {
-        let said = refused.split_once(&format!("rights.t{index} has an owner who has given up "));
-        assert_eq!(
-            said.and_then(|(_, rest)| rest.split(", and").next()).unwrap_or(""),
-            *lacking,
-            "{change}: {refused}"
-        );
-    }
-    assert!(refused.contains("TO keeper; GRANT SELECT, INSERT, UPDATE ON rights.t3 TO app"), "{refused}");
-    it.old.sql("CREATE ROLE writer IN ROLE pg_write_all_data");
-    it.link("create shop SOURCE --yes", 1, &["rights.t2 has an owner who has given up"]);
-    it.old.sql("DROP SCHEMA rights CASCADE; DROP ROLE writer");
-}
-
 fn try_creation(it: &Move) {
     let tables = USERS.map(|(name, columns)| format!("CREATE TABLE {name} {columns}; INSERT INTO {name} VALUES (1);"));
     it.old.sql(&format!(
@@ -64,6 +25,18 @@ fn try_creation(it: &Move) {
     ));
     it.old
         .sql("SET ROLE app; CREATE TABLE unique_only (a text, b int NOT NULL UNIQUE); ALTER TABLE unique_only REPLICA IDENTITY NOTHING");
+    it.old.sql("SET ROLE app; CREATE TABLE documents (j json); CREATE TABLE sums (a int, b int GENERATED ALWAYS AS (a) STORED)");
+    let refused = it.link("create shop SOURCE --dry-run", 1, &["documents has no key", "sums has no key"]);
+    assert!(!refused.contains("IDENTITY FULL"), "{refused}");
+    it.old.sql("DROP TABLE documents, sums");
+    it.old.sql("SET ROLE app; CREATE TABLE empty (i int PRIMARY KEY CHECK (outside(i))); REVOKE ALL ON FUNCTION outside FROM PUBLIC, app");
+    it.link(
+        "create shop SOURCE --dry-run",
+        1,
+        &["its owner app may not run that", "GRANT EXECUTE ON FUNCTION public.outside"],
+    );
+    it.old.sql("GRANT ALL ON FUNCTION outside TO app");
+    it.link("create shop SOURCE --dry-run", 1, &["of table public.empty could not be tried"]);
     it.old.sql("SET ROLE app; CREATE TYPE mood AS ENUM ('a')");
     it.old.sql("SET ROLE app; CREATE TABLE moods (m mood PRIMARY KEY); CREATE TABLE log (id int REFERENCES orders)");
     let server = it.new.with("dbname=postgres");
@@ -103,7 +76,6 @@ async fn try_cutover(it: &Move) {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_checks_find_what_would_fail_later() {
     let Some(mut it) = Move::start(17, 1, "SUPERUSER", ORDERS).await else { return };
-    try_rights_of_owners(&it);
     try_creation(&it);
     try_cutover(&it).await;
     it.server = None;
@@ -156,4 +128,18 @@ async fn a_database_moves_into_postgresql_19() {
         it.link(command, 0, &[]);
     }
     assert_eq!(it.old.digest("orders"), it.new.digest("orders"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_limit_on_transactions_stops_neither_direction() {
+    let Some(it) = Move::start(17, 1, "SUPERUSER", ORDERS).await else { return };
+    it.old.sql("ALTER DATABASE shop SET transaction_timeout = '100ms'");
+    let [old, new] = [&it.old, &it.new].map(|side| side.with("options=-ctransaction_timeout=0"));
+    it.link("create shop SOURCE --yes", 0, &["SET transaction_timeout = 0"]);
+    for (writer, option) in [(&old, ""), (&new, "--back")] {
+        writer.sql("INSERT INTO orders (code) SELECT random() FROM generate_series(1, 60000)");
+        it.link("compare shop", 0, &[]);
+        it.link(&format!("cutover shop --yes {option}"), 0, &[]);
+    }
+    assert_eq!(it.old.with("user=app").sql("SHOW transaction_timeout"), "100ms");
 }
