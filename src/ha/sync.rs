@@ -12,7 +12,7 @@ use super::context::{Context, Flow, PASS, RuleResult};
 use super::decision::Step;
 use super::departure;
 use super::memory::{Condition, Memory};
-use candidates::{await_lag, await_senders, choose, mark_ready};
+use candidates::{await_lag, await_senders, choose, mark_ready, position};
 pub(super) use promotion::{before_promotion, observe_names, prepare_standby_names, restore_sync};
 pub use watch::{CommitWatch, Look};
 
@@ -175,7 +175,9 @@ fn adjust(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
 fn disconnect_grace_ms(cx: &mut Context<'_>, present: &StandbyNames) -> Option<u64> {
     let (view, monitor) = (cx.view()?, cx.monitor()?);
     let has_gone = |member: &Member| {
-        let streams = monitor.senders.iter().any(|sender| member.name.matches(&sender.application_name));
+        // A WAL receiver that has just connected again has not reported its position yet.
+        let counts = |it: &WalSender| member.name.matches(&it.application_name) && position(monitor, it).is_some();
+        let streams = monitor.senders.iter().any(counts);
         !streams && !member.tags().nosync() && present.names.contains(&member.name.to_lowercase())
     };
     let has_lost_key = |sender: &WalSender| {

@@ -168,6 +168,9 @@ impl Situation {
         let waits = settings.is_synchronous() && seen.view().is_none_or(|view| !view.sync.voters.is_empty());
         let is_auto = settings.fast_failover == FastFailover::Auto;
         let unfit = self.dcs_obstacle.or(around.cpu_obstacle());
+        // The first commit of a new primary must not precede its witnesses, so they are chosen while it is on its way.
+        let is_standby = seen.instance.is_recovery_configured;
+        let will_write = seen.task.as_ref().is_some_and(|running| running.task.may_create_primary(is_standby));
         let obstacles = [
             (settings.fast_failover == FastFailover::Off, "fast_failover is off"),
             (missing.is_some(), missing.unwrap_or_default()),
@@ -177,7 +180,7 @@ impl Situation {
             (self.others.len() > MAX_WITNESSES, "there are more than 9 members"),
             (is_auto && !waits, NO_STANDBY),
             (is_auto && unfit.is_some(), unfit.unwrap_or_default()),
-            (!seen.instance.is_postmaster_alive || seen.instance.is_recovery_configured, NO_PRIMARY),
+            (!will_write && (!seen.instance.is_postmaster_alive || is_standby), NO_PRIMARY),
         ];
         self.obstacle = obstacles.into_iter().find_map(|(applies, text)| applies.then_some(text));
     }

@@ -58,6 +58,15 @@ pub struct Runner {
     began: Instant,
 }
 
+/// `began`: the origin of the rules' clock.
+fn running_task(executor: &Executor, began: Instant) -> Option<RunningTask> {
+    executor.jobs.task().map(|running| RunningTask {
+        task: running.task.clone(),
+        since_ms: as_ms(running.since.saturating_duration_since(began)),
+        progress: running.progress(),
+    })
+}
+
 impl Runner {
     /// Creates a loop. `dynamic` is the best known dynamic configuration: the cached copy, or `bootstrap.dcs`.
     pub fn new(ports: Ports, dynamic: &Map<String, Value>) -> Self {
@@ -260,7 +269,7 @@ impl Runner {
             other_site: None,
             served_ago_ms: executor.witnesses.as_ref().and_then(|witnesses| witnesses.served_ago_ms()),
             handover: Handover::default(),
-            task: None,
+            task: running_task(executor, self.began),
             ended,
             requests: executor.requests.pending(),
             failsafe: executor.failsafe_members(),
@@ -272,18 +281,26 @@ impl Runner {
         };
         executor.witnesses.iter().for_each(|witnesses| witnesses.observe(&seen));
         executor.shared.sites.observe(&seen, &self.memory, began);
-        let voters = |seen: &Observation| seen.view().map(|view| view.sync.voters.clone());
-        let voters_before = voters(&seen);
-        let decision = self.decide_and_execute(&mut seen).await;
-        if voters(&seen) != voters_before {
-            // The next cycle may be `loop_wait` away.
-            self.executor.witnesses.iter().for_each(|witnesses| witnesses.observe(&seen));
-        }
+        let decision = self.decide_with_witnesses(&mut seen).await;
         self.publish_state(&seen, &decision).await;
         self.left_commits.observe(&seen, &self.executor.ports);
         self.executor.requests.report_successes();
         let recheck = self.executor.report_detachment(&seen, fence).await;
         recheck.or(decision.wake_after_ms.map(Duration::from_millis))
+    }
+
+    /// Tells the witnesses at once of a new task and of other voters, because the next cycle may be `loop_wait` away.
+    async fn decide_with_witnesses(&mut self, seen: &mut Observation) -> Decision {
+        let voters = |seen: &Observation| seen.view().map(|view| view.sync.voters.clone());
+        let (voters_before, had_task) = (voters(seen), seen.task.is_some());
+        let decision = self.decide_and_execute(seen).await;
+        let task = running_task(&self.executor, self.began);
+        if let Some(witnesses) = &self.executor.witnesses
+            && ((task.is_some() && !had_task) || voters(seen) != voters_before)
+        {
+            witnesses.observe(&Observation { task, ..seen.clone() });
+        }
+        decision
     }
 
     /// Decides again as long as the rules ask for the outcome of their steps. Returns the last decision.
@@ -329,11 +346,7 @@ impl Runner {
             .dcs
             .last_renewal()
             .map(|last| LastRenewal { leader: last.leader, noticed_ms: self.to_ms(last.noticed_at) });
-        seen.task = self.executor.jobs.task().map(|running| RunningTask {
-            task: running.task.clone(),
-            since_ms: self.to_ms(running.since),
-            progress: running.progress(),
-        });
+        seen.task = running_task(&self.executor, self.began);
         let mut decision = match &self.rules {
             Some(rules) => rules(seen, &self.memory),
             None => ha::decide(seen, &self.memory),

@@ -80,7 +80,7 @@ pub(super) fn candidates(cx: &mut Context<'_>, present: &StandbyNames) -> Vec<Ca
 }
 
 /// The position of a standby that commits wait for.
-fn position(monitor: &Monitor, sender: &WalSender) -> Option<Lsn> {
+pub(super) fn position(monitor: &Monitor, sender: &WalSender) -> Option<Lsn> {
     match monitor.synchronous_commit.as_str() {
         "remote_apply" => sender.replay_lsn,
         "remote_write" => sender.write_lsn,

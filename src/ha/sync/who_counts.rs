@@ -221,3 +221,17 @@ fn a_standby_that_has_reported_no_position_yet_is_polled() {
         assert!(it.memory.backoffs.contains_key(&Condition::Sender), "{mode:?}, {level}, {sender:?}");
     }
 }
+
+/// A change of `ttl` or of the password makes all standbys connect again at once.
+#[test]
+fn a_standby_that_connects_again_stays_synchronous() {
+    let connecting = WalSender { write_lsn: None, flush_lsn: None, replay_lsn: None, ..sender("b", Some("b")) };
+    for (mode, senders) in MODES.into_iter().flat_map(|mode| [(mode, vec![]), (mode, vec![connecting.clone()])]) {
+        let mut it = leader(mode, false, Some("b"));
+        monitor(&mut it).senders.clone_from(&senders);
+        run(&mut it, 1);
+        assert_eq!(voters(&it), ["b"], "{mode:?}, {senders:?}");
+        run(&mut it, 1);
+        assert!(voters(&it).is_empty(), "{mode:?}, {senders:?}");
+    }
+}

@@ -116,6 +116,16 @@ impl<'a> Witnessed<'a> {
     /// Causes a fault after which another member must write, and ends it. Returns the time until the first write.
     fn failover(&mut self, begin: impl FnOnce(&mut Self, usize), end: impl FnOnce(&mut Self, usize)) -> Duration {
         let leader = self.settle();
+        self.failover_from(leader, begin, end)
+    }
+
+    /// The same at once, for this leader.
+    fn failover_from(
+        &mut self,
+        leader: usize,
+        begin: impl FnOnce(&mut Self, usize),
+        end: impl FnOnce(&mut Self, usize),
+    ) -> Duration {
         let began = Instant::now();
         begin(self, leader);
         let first = |writer: &Writer| writer.rows_since(began).into_iter().find(|row| row.host != leader);
@@ -174,11 +184,16 @@ impl<'a> Witnessed<'a> {
     }
 
     fn lose_host(&mut self) -> Duration {
+        let leader = self.settle();
+        self.lose_host_of(leader)
+    }
+
+    fn lose_host_of(&mut self, leader: usize) -> Duration {
         let lose = |it: &mut Self, host| {
             network::cut(host, Cut::Cable);
             it.lab.power_off(host);
         };
-        self.failover(lose, |it, host| {
+        self.failover_from(leader, lose, |it, host| {
             network::restore(host);
             it.lab.begin(host, &["join", "unused"]);
             it.lab.wait_for(host, "follows the leader");
@@ -333,6 +348,25 @@ fn lost_hosts() {
             }
             took
         });
+    });
+}
+
+/// The host is lost as soon as commits wait for a standby again after an event.
+#[test]
+fn no_event_leaves_a_blind_moment() {
+    run(|cluster| {
+        for event in ["", "switchover --yes", "restart demo --role primary --yes", "restart demo --role replica --yes"]
+        {
+            if !event.is_empty() {
+                cluster.settle();
+                cluster.lab.succeeds(0, &Vec::from_iter(event.split(' ')));
+            }
+            let now = Instant::now();
+            cluster.lab.catch("write", |_| !cluster.writer.rows_since(now).is_empty());
+            let took = cluster.lose_host_of(cluster.writer.rows_since(now)[0].host);
+            cluster.lab.record_ms(&format!("the leader's host is lost after `{event}`"), 3_000, took);
+            assert!(took < ms(12_000), "the lease has decided after `{event}`");
+        }
     });
 }
 
