@@ -10,7 +10,7 @@ use pgherd_cluster::copying::COPYING;
 use pgherd_cluster::{ClusterView, Member};
 
 /// Fields of a member's value that change although nothing has happened.
-const POSITIONS: [&str; 5] = ["xlog_location", "replay_lsn", "receive_lsn", "timeline", COPYING];
+const POSITIONS: [&str; 6] = ["xlog_location", "replay_lsn", "receive_lsn", "timeline", "after_crash", COPYING];
 
 /// Whether the change from `before` to `after` should wake the loop of member `me` (`None`: a watcher that is not a
 /// member). Of the members, only the coordinator's leader is woken by changes in other groups, and not by positions.

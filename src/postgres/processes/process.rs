@@ -194,7 +194,9 @@ impl KnownServer {
     /// Updates the postmaster, and its program as soon as that can be identified.
     #[must_use]
     pub fn seen(self, postmaster: Option<Postmaster>) -> Self {
-        let living = postmaster.filter(|postmaster| postmaster.is_alive());
+        // The guard asks ten times a second, and reading the memory map of a process is expensive.
+        let is_news = |it: &Postmaster| self.program.is_none() || FileId::of_program(it.pid) != self.program;
+        let living = postmaster.filter(|postmaster| is_news(postmaster) && postmaster.is_alive());
         let program = living.and_then(|postmaster| program_of_server(postmaster.pid));
         Self { postmaster, program: program.or(self.program) }
     }

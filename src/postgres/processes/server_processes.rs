@@ -35,7 +35,7 @@ impl FileId {
     }
 
     /// The program that a process is running.
-    fn of_program(pid: i32) -> Option<Self> {
+    pub(super) fn of_program(pid: i32) -> Option<Self> {
         Self::of(Path::new(&format!("/proc/{pid}/exe")))
     }
 }
