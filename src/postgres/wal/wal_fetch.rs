@@ -13,8 +13,9 @@
 //! The [`ArchiveNeed`] of a promotion sets its time limit. A repository that has just delivered a segment gets the
 //! longest one: it probably has more commits that this server lacks.
 //!
-//! Each request may take tenths of a second, and commits wait for the first standby of a new leader. So the script
-//! requests no history file that the server has, and nothing in the first seconds with a new upstream.
+//! Each request may take tenths of a second, in which the server notices neither a promotion nor a new upstream. So the
+//! script requests no history file that the server has or that was just found missing, and nothing in the first seconds
+//! with a new upstream. A standby first reads a segment that it has itself, as after a stream or a rewind.
 //!
 //! A recovery to a point in time does not use the script, because there missing WAL must be an error.
 
@@ -51,7 +52,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(300);
 /// the script does not use the repository, so that its record does not expire in between.
 const HANGING_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A standby with a new upstream does not use the archive for the rest of that second, and for this many more.
+/// The script puts a request off for the rest of a second, and for this many more.
 const STREAM_FIRST_SECONDS: u8 = 2;
 
 /// The file that a check requests. No archive has it, because no cluster reaches this timeline.
@@ -90,6 +91,9 @@ pub(crate) fn prefer_stream(data_dir: &str) {
 fn text(data_dir: &str, backup: &BackupConfig) -> String {
     let following = shell_quote(&following_file(data_dir));
     let delivering = shell_quote(&delivering_file(data_dir));
+    // Each has the name of a file of WAL, and the seconds since the boot at its request.
+    let [missing, local] = ["history-missing", "segment-local"]
+        .map(|name| shell_quote(&format!("{}/{name}", BackupConfig::directory(data_dir))));
     let silent = shell_quote(&silent_file(data_dir));
     let promotion = shell_quote(&promotion::marker_path(Path::new(data_dir)).display().to_string());
     let command = backup.command_line(data_dir);
@@ -109,10 +113,22 @@ fn text(data_dir: &str, backup: &BackupConfig) -> String {
          # Only the server has this path. A rewind may find the marker of a server that has ended.\n\
          case \"$2\" in pg_wal/*) read -r _ _ need 2>/dev/null <{promotion} && need=${{need:-{unlikely}}} ;; esac\n\
          case \"$need $1\" in *.history) ;; '{none} '*) exit 1 ;; esac\n\
-         # A standby with a new upstream tries that first. The time since the boot is read without a process.\n\
+         # The time since the boot is read without a process.\n\
+         IFS=. read -r now _ </proc/uptime\n\
+         is_recent() {{ [ \"$now\" -ge \"$1\" ] && [ \"$now\" -le $(($1 + {STREAM_FIRST_SECONDS})) ]; }} 2>/dev/null\n\
+         # A standby with a new upstream tries that first.\n\
          case \"$need $2\" in ' pg_wal/'*)\n\
-         if IFS=. read -r since _ 2>/dev/null <{following} && IFS=. read -r now _ </proc/uptime &&\n\
-         [ \"$now\" -ge \"$since\" ] && [ \"$now\" -le $((since + {STREAM_FIRST_SECONDS})) ]; then exit 1; fi\n\
+         if IFS=. read -r since _ 2>/dev/null <{following} && is_recent \"$since\"; then exit 1; fi\n\
+         esac\n\
+         case \"$need $1 $2\" in\n\
+         *' 00000001.history '*) exit 1 ;;\n\
+         *'.history pg_wal/'*)\n\
+         read -r name since 2>/dev/null <{missing} && [ \"$name\" = \"$1\" ] && is_recent \"$since\" && exit 1 ;;\n\
+         # While the archive delivers, a local file with the next name is a recycled one.\n\
+         ' '*' pg_wal/'*) if [ -e \"pg_wal/$1\" ] && [ ! -e {delivering} ]; then\n\
+         if read -r name since 2>/dev/null <{local} && [ \"$name\" = \"$1\" ]; then ! is_recent \"$since\" || exit 1\n\
+         elif echo \"$1 $now\" 2>/dev/null >{local}; then exit 1; fi\n\
+         fi\n\
          esac\n\
          fetch() {{\n\
          # In the foreground: what ends PostgreSQL's own processes ends this, too.\n\
@@ -135,6 +151,7 @@ fn text(data_dir: &str, backup: &BackupConfig) -> String {
          if [ \"$need\" = {unlikely} ] && [ ! -e {delivering} ]; then limit={usual}; fi\n\
          if [ \"$need\" = {none} ]; then limit={shortest}; fi\n\
          fetch \"$limit\" \"$1\" \"$2\"\n\
+         case \"$status $1\" in '1 '*.history) echo \"$1 $now\" 2>/dev/null >{missing} ;; esac\n\
          case \"$status $1\" in *.history) ;; '0 '*) touch {delivering} ;; *) rm -f {delivering} ;; esac\n\
          exit \"$status\"\n"
     )
@@ -322,6 +339,37 @@ mod tests {
             let ended = Command::new("sh").args(args).current_dir(&data_dir).output().unwrap();
             assert_eq!((ended.status.code(), ended.stderr.len()), (Some(code), 0), "{line:?}");
         }
+    }
+
+    #[test]
+    fn a_request_is_put_off_only_for_a_moment() {
+        let root = tempfile::tempdir().unwrap();
+        let PostgresConfig { data_dir, backup, .. } = settings(root.path(), "echo asked; exit 1");
+        write(&data_dir, &backup.unwrap()).unwrap();
+        fs::create_dir(format!("{data_dir}/pg_wal")).unwrap();
+        ["A", "B"].iter().for_each(|name| fs::write(format!("{data_dir}/pg_wal/{name}"), "").unwrap());
+        let asks = |name: &str| {
+            let args = [&BackupConfig::fetch_script(&data_dir), name, "pg_wal/x"];
+            let ended = Command::new("sh").args(args).current_dir(&data_dir).output().unwrap();
+            assert_eq!((ended.status.code(), ended.stderr.len()), (Some(1), 0), "{name}");
+            !ended.stdout.is_empty()
+        };
+        let note =
+            |file: &str, text| fs::write(format!("{}/{file}", BackupConfig::directory(&data_dir)), text).unwrap();
+        assert_eq!(
+            ["00000001.history", "A", "C", "2.history", "3.history"].map(asks),
+            [false, false, true, true, true]
+        );
+        // A busy machine may start the script too late.
+        assert!((0..10).any(|_| !asks("3.history")));
+        note("history-missing", "3.history 1\n");
+        note("segment-local", "A 1\n");
+        assert_eq!(["3.history", "A"].map(asks), [true, true]);
+        fs::write(delivering_file(&data_dir), "").unwrap();
+        assert!(asks("B"), "the archive delivers");
+        promotion::write_marker(Path::new(&data_dir), Postmaster { pid: 1, start_ticks: 1 }, ArchiveNeed::Likely)
+            .unwrap();
+        assert!(asks("B"), "a promotion needs the archive");
     }
 
     #[test]
