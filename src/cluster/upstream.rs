@@ -33,6 +33,13 @@ pub struct Upstream {
     /// It has taken over from this member's site: a rewind needs a copy of the local data, and not only of their WAL.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_taken_over: bool,
+    /// The repository has a backup from before this member's timeline ended. The WAL that a rewind keeps can be
+    /// replayed on it, so large data need no copy.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_older_backup: bool,
+    /// The cluster is in a synchronous mode, so the commits that a rewind removes may all have been unconfirmed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_synchronous: bool,
 }
 
 /// The slot that a follower uses on its upstream.

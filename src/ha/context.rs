@@ -447,6 +447,8 @@ impl<'a> Context<'a> {
             host: host.or_else(|| standby.host.clone()),
             port: port.or(standby.port),
             has_taken_over: false,
+            has_older_backup: false,
+            is_synchronous: false,
             database: None,
             slot: standby.primary_slot_name.clone().map_or(UpstreamSlot::None, UpstreamSlot::Named),
             restore_command: standby.restore_command.clone(),

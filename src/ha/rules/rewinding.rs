@@ -6,7 +6,8 @@ use crate::decision::{Step, Task};
 use crate::memory::RewindState;
 use crate::reason::{Line, Reason};
 use crate::timeline_owner;
-use pgherd_cluster::{Role, StopMode, UnfinishedJob, Upstream};
+use pgherd_cluster::backup::BackupSummary;
+use pgherd_cluster::{Role, StopMode, Timeline, UnfinishedJob, Upstream};
 
 /// Decides when something must be done before this server may stream.
 pub(crate) fn rewinding(cx: &mut Context<'_>) -> RuleResult {
@@ -75,13 +76,27 @@ fn rewind(cx: &mut Context<'_>, upstream: Upstream) -> RuleResult {
         cx.begin(Task::CrashRecovery);
         return Flow::end(Line::CrashRecovery);
     }
-    cx.begin(Task::Rewind { leader: Upstream { has_taken_over: is_keeper(cx), ..upstream } });
+    let (has_taken_over, has_older_backup) = (is_keeper(cx), has_older_backup(cx) == Some(true));
+    let is_synchronous = cx.is_sync_mode();
+    cx.begin(Task::Rewind { leader: Upstream { has_taken_over, has_older_backup, is_synchronous, ..upstream } });
     Flow::end(Reason::Rewinding { leader })
+}
+
+fn own_timeline(cx: &Context<'_>) -> Option<Timeline> {
+    cx.timeline().or_else(|| cx.instance().control.as_ref()?.checkpoint_timeline)
+}
+
+/// Whether the leader reports an intact backup from before the end of this member's timeline. `None`: not known.
+fn has_older_backup(cx: &Context<'_>) -> Option<bool> {
+    let (view, own) = (cx.view()?, own_timeline(cx)?);
+    let summary = BackupSummary::of(&view.leader_member()?.data).filter(|it| it.alarm.is_none())?;
+    let end = view.history.as_ref()?.lines().into_iter().find(|line| line.timeline == own)?;
+    Some(summary.oldest? < end.timestamp?.parse::<jiff::Timestamp>().ok()?.as_second())
 }
 
 /// Whether this member led the site from which the other one has taken over, and still has its data from then.
 fn is_keeper(cx: &Context<'_>) -> bool {
-    let timeline = cx.timeline().or_else(|| cx.instance().control.as_ref()?.checkpoint_timeline);
+    let timeline = own_timeline(cx);
     let sites = cx.settings().sites.as_ref();
     sites.is_some_and(|record| record.keeper.as_ref() == Some(cx.me()) && timeline <= record.agreed.skipped)
 }

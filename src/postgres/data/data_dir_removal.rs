@@ -21,7 +21,7 @@ mod left_places;
 pub(crate) mod lost_wal;
 pub(crate) mod replaced;
 
-pub(crate) use copy_aside::copy_aside;
+pub(crate) use copy_aside::{CopyNeed, copy_aside};
 pub(crate) use failed_copies::{disk_usage, free_bytes};
 pub use failed_copies::{failed_copies, newest_copy};
 pub(crate) use left_places::{note as note_links, noted_places};

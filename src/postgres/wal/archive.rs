@@ -101,7 +101,7 @@ async fn archive_command(installation: &Installation, cancel: &CancellationToken
 }
 
 /// The segments that are marked as ready and exist, in order. Includes the last, partial segments of old timelines.
-fn ready_segments(wal_dir: &Path) -> Vec<String> {
+pub(crate) fn ready_segments(wal_dir: &Path) -> Vec<String> {
     let entries = fs::read_dir(wal_dir.join("archive_status")).into_iter().flatten().flatten();
     let mut found: Vec<String> = entries
         .filter_map(|entry| Some(entry.file_name().to_str()?.strip_suffix(".ready")?.to_owned()))

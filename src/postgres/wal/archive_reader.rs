@@ -66,7 +66,7 @@ impl<'a> ArchiveReader<'a> {
             let segment = BTreeMap::from([(from.0 / size, path)]);
             let counted = waldump::transactions(self.installation, &segment, size, from..from, &self.cancel).await;
             self.remove().await?;
-            commits += counted?.map_or(0, |counted| counted.commits);
+            commits += counted?.map_or(0, |(counted, _)| counted.commits);
             from = Lsn((from.0 / size + 1) * size);
         }
         Ok(commits)

@@ -144,8 +144,8 @@ pub async fn wal_end(installation: &Installation, control: &ControlData) -> Opti
     Some(record_end(last, length, segment_size))
 }
 
-/// Counts the transactions from `range.start` to the end of consecutive segments, which are given by number. `None`:
-/// there is no record.
+/// Counts the transactions from `range.start` to the end of consecutive segments, which are given by number. Also
+/// returns the position of the last record, if `pg_waldump` names it. `None`: there is no record.
 ///
 /// # Errors
 ///
@@ -156,7 +156,7 @@ pub(crate) async fn transactions(
     segment_size: u64,
     range: Range<Lsn>,
     cancel: &CancellationToken,
-) -> Result<Option<Transactions>, PgError> {
+) -> Result<Option<(Transactions, Option<Lsn>)>, PgError> {
     let Some(last) = segments.keys().next_back() else { return Ok(None) };
     let (wal_dir, segments) = (installation.wal_dir(), segments.clone());
     // `pg_waldump` reads the files of one timeline, so all segments get a name of the first.
@@ -180,7 +180,7 @@ pub(crate) async fn transactions(
     // It ends with an error at the end of the WAL, and also at a damaged record.
     let ends = [last_record_lsn(&finished.stderr), invalid_record_lsn(&finished.stderr), counted_end(&finished.stdout)];
     let is_read = finished.is_success() || ends.into_iter().flatten().any(|end| end >= range.end);
-    let count = count(&finished.stdout).filter(|_| is_read);
+    let count = count(&finished.stdout).filter(|_| is_read).map(|count| (count, ends[0]));
     count.map(Some).ok_or_else(|| PgError::Program { program: "pg_waldump".to_owned(), detail: finished.detail() })
 }
 

@@ -16,8 +16,24 @@ use pgherd_io::files::sync_parent;
 use super::failed_copies::{self, disk_usage, free_bytes, new_suffix};
 use super::{RetentionLimits, failed, link_target, links, rename_obstacle, with_suffix};
 
-/// The largest data directory that is copied block by block, in bytes. This takes about a minute.
-const MAX_COPIED: u64 = 10 << 30;
+/// What a copy is for. That decides how long the member may stay out of its cluster for it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CopyNeed {
+    /// Nothing else shows the rows of the lost commits.
+    OnlyWay,
+    /// Their WAL can be replayed on a backup.
+    Convenience,
+}
+
+impl CopyNeed {
+    /// The largest data directory that is copied block by block, in bytes: for about a minute, or a few seconds.
+    fn max_bytes(self) -> u64 {
+        match self {
+            Self::OnlyWay => 10 << 30,
+            Self::Convenience => 500 << 20,
+        }
+    }
+}
 
 /// Follows the suffix of a copy that is not complete.
 const PARTIAL: &str = ".partial";
@@ -27,6 +43,7 @@ const PARTIAL: &str = ".partial";
 pub(crate) fn copy_aside(
     data_dir: &Path,
     keep: RetentionLimits,
+    need: CopyNeed,
     cancel: &CancellationToken,
 ) -> Result<Result<PathBuf, String>, PgError> {
     if keep.copies == 0 {
@@ -41,7 +58,10 @@ pub(crate) fn copy_aside(
     if !sources().all(|source| shares_blocks(source)) {
         let size = disk_usage(&real);
         let free = free_bytes(&real).unwrap_or(0);
-        if size > MAX_COPIED || free < size.saturating_mul(2) {
+        if size > need.max_bytes() {
+            return Ok(Err(format!("they have {size} bytes, and a copy would take too long")));
+        }
+        if free < size.saturating_mul(2) {
             return Ok(Err(format!("they have {size} bytes, and {free} are free")));
         }
     }
@@ -139,7 +159,7 @@ mod tests {
         fs::create_dir(data.join("pg_tblspc")).unwrap();
         symlink(&space, data.join("pg_tblspc/16400")).unwrap();
         let cancel = CancellationToken::new();
-        let copy = copy_aside(&data, RetentionLimits::default(), &cancel).unwrap().unwrap();
+        let copy = copy_aside(&data, RetentionLimits::default(), CopyNeed::OnlyWay, &cancel).unwrap().unwrap();
         fs::write(data.join("base/1"), "rewound").unwrap();
         fs::write(space.join("PG_15/2"), "rewound").unwrap();
         assert_eq!(fs::read_to_string(copy.join("base/1")).unwrap(), "rows");
@@ -148,8 +168,11 @@ mod tests {
         assert_eq!(failed_copies::newest_copy(&data).len(), 2, "the tablespace is part of the copy");
 
         let none = RetentionLimits { copies: 0, ..RetentionLimits::default() };
-        assert!(copy_aside(&data, none, &cancel).unwrap().is_err());
+        assert!(copy_aside(&data, none, CopyNeed::OnlyWay, &cancel).unwrap().is_err());
         cancel.cancel();
-        assert!(matches!(copy_aside(&data, RetentionLimits::default(), &cancel), Err(PgError::Cancelled)));
+        assert!(matches!(
+            copy_aside(&data, RetentionLimits::default(), CopyNeed::OnlyWay, &cancel),
+            Err(PgError::Cancelled)
+        ));
     }
 }

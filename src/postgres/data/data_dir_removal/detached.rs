@@ -41,7 +41,7 @@ mod tests {
 
     use tokio_util::sync::CancellationToken;
 
-    use super::super::{RetentionLimits, copy_aside, failed_copies, set_aside};
+    use super::super::{CopyNeed, RetentionLimits, copy_aside, failed_copies, set_aside};
     use super::*;
 
     #[test]
@@ -61,7 +61,7 @@ mod tests {
         fs::write(data.join("PG_VERSION"), "15\n").unwrap();
         fs::write(data.join("postgresql.conf"), &text).unwrap();
         let read = |directory: &Path| fs::read_to_string(directory.join("postgresql.conf")).unwrap();
-        copy_aside(&data, RetentionLimits::default(), &CancellationToken::new()).unwrap().unwrap();
+        copy_aside(&data, RetentionLimits::default(), CopyNeed::OnlyWay, &CancellationToken::new()).unwrap().unwrap();
         assert_eq!(read(&data), text);
         set_aside(&data, RetentionLimits::default()).unwrap();
         let copies: Vec<String> = failed_copies(&data).iter().map(|copy| read(copy)).collect();

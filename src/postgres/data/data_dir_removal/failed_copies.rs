@@ -21,10 +21,7 @@ pub(super) fn new_suffix(data_dir: &Path) -> String {
 
 /// Whether the agent has chosen this suffix. It does not touch copies that an operator has renamed.
 pub(super) fn is_dated(suffix: &str) -> bool {
-    let Some(time) = suffix.strip_prefix(FAILED).and_then(|rest| rest.strip_prefix('-')) else { return false };
-    let (time, number) = time.split_once('-').unwrap_or((time, "2"));
-    let shape: String = time.chars().map(|c| if c.is_ascii_digit() { '0' } else { c }).collect();
-    shape == "00000000T000000Z" && !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit())
+    suffix.strip_prefix(FAILED).and_then(|rest| rest.strip_prefix('-')).is_some_and(lost_wal::is_time)
 }
 
 /// The copies of a data directory, the oldest first.

@@ -1,5 +1,5 @@
-//! What is kept of commits that no other server has: their WAL in `….lost-TIME`, which only an operator deletes, and a
-//! note in each directory that contains them.
+//! What is kept of commits that no other server has: their WAL in `….lost-TIME`, and a note in each directory that
+//! contains them. Only an operator deletes that WAL, unless its commits were still waiting for a standby.
 
 use std::fs::{self, File};
 use std::io;
@@ -18,10 +18,47 @@ const NOTE: &str = "pgherd.lost";
 /// The line of a note that protects its directory from the limits on copies.
 const ONLY_COPY: &str = "This is the only copy of them, so the agent never deletes it.";
 
+/// The line of a note that lets later WAL of the same kind displace its directory.
+const UNCONFIRMED: &str = "They were still waiting for a standby, so the agent keeps only the last such directories.";
+
+/// How many directories with the WAL of unconfirmed commits are kept. Each has one or two segments.
+pub(crate) const MAX_UNCONFIRMED: usize = 10;
+
 /// Writes the note into a directory that contains the commits of the data `id`.
 pub(crate) fn mark(directory: &Path, id: &str, is_only_copy: bool) -> Result<(), PgError> {
-    write_note(directory, id, is_only_copy)
-        .map_err(|source| PgError::Io { path: directory.display().to_string(), source })
+    write_note(directory, id, if is_only_copy { ONLY_COPY } else { "" }).map_err(failed_at(directory))
+}
+
+/// Notes that the commits in this saved WAL were unconfirmed, and deletes the oldest such WAL beyond the limit.
+pub(crate) fn mark_unconfirmed(data_dir: &Path, saved: &Path, id: &str) -> Result<(), PgError> {
+    write_note(saved, id, UNCONFIRMED).map_err(failed_at(saved))?;
+    let prefix = prefix(data_dir);
+    // The agent does not touch a directory that an operator has renamed.
+    let is_own = |path: &PathBuf| path.to_string_lossy().strip_prefix(&prefix).is_some_and(is_time);
+    let others = files(directory_of(saved)).filter(|path| is_own(path) && path != saved);
+    let mut others = Vec::from_iter(others.filter(|path| note(path).contains(UNCONFIRMED)));
+    others.sort();
+    for surplus in others.iter().rev().skip(MAX_UNCONFIRMED - 1) {
+        tracing::info!("deleting {}, the WAL of earlier unconfirmed commits", surplus.display());
+        fs::remove_dir_all(surplus).map_err(failed_at(surplus))?;
+    }
+    Ok(())
+}
+
+fn failed_at(path: &Path) -> impl FnOnce(io::Error) -> PgError + '_ {
+    |source| PgError::Io { path: path.display().to_string(), source }
+}
+
+/// Whether this is a time as the agent puts it into names, perhaps with a number.
+pub(super) fn is_time(time: &str) -> bool {
+    let (time, number) = time.split_once('-').unwrap_or((time, "2"));
+    let shape: String = time.chars().map(|c| if c.is_ascii_digit() { '0' } else { c }).collect();
+    shape == "00000000T000000Z" && !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit())
+}
+
+/// The path of a directory with saved WAL, without its time.
+fn prefix(data_dir: &Path) -> String {
+    format!("{}.lost-", data_dir.components().collect::<PathBuf>().display())
 }
 
 /// Removes the note from data that have run since: an operator has put a copy back.
@@ -29,8 +66,7 @@ pub(super) fn unmark(directory: &Path) {
     let _ = fs::remove_file(directory.join(NOTE));
 }
 
-fn write_note(directory: &Path, id: &str, is_only_copy: bool) -> io::Result<()> {
-    let last = if is_only_copy { ONLY_COPY } else { "" };
+fn write_note(directory: &Path, id: &str, last: &str) -> io::Result<()> {
     let text = format!("{id}\nThis directory may contain commits that the cluster lacks.\n{last}\n");
     replace(&directory.join(NOTE), text.as_bytes(), 0o600)
 }
@@ -61,7 +97,7 @@ pub(crate) fn save(
     segments: &[PathBuf],
     cancel: &CancellationToken,
 ) -> Result<PathBuf, PgError> {
-    let prefix = format!("{}.lost-", data_dir.components().collect::<PathBuf>().display());
+    let prefix = prefix(data_dir);
     let parent = directory_of(Path::new(&prefix));
     let partial = PathBuf::from(format!("{prefix}partial"));
     let _ = fs::remove_dir_all(&partial);
@@ -79,7 +115,7 @@ pub(crate) fn save(
     let names = (1..).map(|number| if number == 1 { now.clone() } else { format!("{now}-{number}") });
     let kept =
         names.map(|name| PathBuf::from(format!("{prefix}{name}"))).find(|path| !path.exists()).unwrap_or_default();
-    let copied = copy(segments, &partial, cancel).and_then(|()| write_note(&partial, id, true));
+    let copied = copy(segments, &partial, cancel).and_then(|()| write_note(&partial, id, ONLY_COPY));
     if let Err(source) = copied.and_then(|()| fs::rename(&partial, &kept)).and_then(|()| sync_parent(&kept)) {
         let _ = fs::remove_dir_all(&partial);
         return Err(PgError::Io { path: kept.display().to_string(), source });
@@ -110,6 +146,22 @@ fn copy(segments: &[PathBuf], to: &Path, cancel: &CancellationToken) -> io::Resu
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_oldest_wal_of_unconfirmed_commits_is_deleted() {
+        let root = tempfile::tempdir().unwrap();
+        let saved = |time: &str| root.path().join(format!("data.lost-{time}"));
+        let times = Vec::from_iter((10..24).map(|day| format!("202601{day}T000000Z")));
+        for (index, time) in ["kept".to_owned()].iter().chain(&times).enumerate() {
+            fs::create_dir(saved(time)).unwrap();
+            match index {
+                1 => mark(&saved(time), "id", true).unwrap(),
+                _ => mark_unconfirmed(&root.path().join("data"), &saved(time), "id").unwrap(),
+            }
+        }
+        assert!(saved("kept").exists());
+        assert_eq!(Vec::from_iter(times.iter().filter(|time| !saved(time).exists())), Vec::from_iter(&times[1..4]));
+    }
 
     #[test]
     fn what_releases_have_stored_opens_whole() {

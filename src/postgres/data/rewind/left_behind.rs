@@ -3,15 +3,18 @@
 //! Two things are kept: the WAL with these commits, which is small, and the whole data if there is room. One of them is
 //! enough for a rewind, so that a large server becomes a standby again. Without either, only an operator can go on.
 //! The former leader of a site that was taken over needs the data: it may have written alone for hours.
+//!
+//! With a backup to replay the WAL on, only small data are copied, so the size of a database does not delay a member.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::data::data_dir_removal::{self, RetentionLimits, copy_aside, lost_wal};
+use crate::data::data_dir_removal::{self, CopyNeed, RetentionLimits, copy_aside, lost_wal};
 use crate::data::unfinished;
 use crate::installation::Installation;
+use crate::wal::archive::ready_segments;
 use crate::wal::waldump::Transactions;
 use crate::{PgError, blocking};
 use pgherd_cluster::{LostCommits, RewindOutcome, Upstream};
@@ -26,6 +29,9 @@ type Place = Result<PathBuf, String>;
 
 /// Why nothing is kept if the operator wants no copies.
 const NO_COPIES: &str = "postgresql.keep_failed_copies is 0";
+
+/// How the rows of lost commits are read without a copy of the data. The options for `recover` follow.
+const REPLAY: &str = "To read their rows, follow the manual's page Lost commits, with";
 
 /// Counts and keeps what `pg_rewind` is about to remove. An error is the outcome of a rewind that must not begin.
 pub(super) async fn before_rewind(
@@ -48,15 +54,27 @@ pub(super) async fn before_rewind(
         return Ok(());
     }
     let wal = keep_wal(installation, &own, cancel).await;
-    let data = keep_data(installation, &own, &wal, cancel).await;
+    let is_wal_enough = wal.is_ok() && own.is_complete && !leader.has_taken_over;
+    let can_replay = is_wal_enough && leader.has_older_backup && ready_segments(&installation.wal_dir()).is_empty();
+    let target = own.last_record.filter(|_| can_replay && !own.is_discarded);
+    let need = if target.is_some() { CopyNeed::Convenience } else { CopyNeed::OnlyWay };
+    let data = keep_data(installation, &own, &wal, need, cancel).await;
     if cancel.is_cancelled() {
         return Err(lost(PgError::Cancelled));
     }
     let (config, text) = (installation.config(), describe(&own, leader, &data, &wal));
     let is_ordered = own.is_discarded || config.failed_copies.count == 0;
-    if is_ordered || data.is_ok() || (wal.is_ok() && own.is_complete && !leader.has_taken_over) {
+    if is_ordered || data.is_ok() || is_wal_enough {
         publish(installation, &own, data.as_ref().ok());
-        tracing::warn!("{text}");
+        let replay = target
+            .filter(|_| data.is_err())
+            .map(|lsn| format!(". {REPLAY} --timeline {} --to-lsn {lsn}", own.timeline));
+        let is_ordinary = is_wal_enough && leader.is_synchronous && may_have_waited(installation, &own).await;
+        let action = match &wal {
+            Ok(wal) if is_ordinary => limit_wal(installation, wal, &own).await,
+            Ok(_) | Err(_) => advice(&data, &wal).to_owned(),
+        };
+        tracing::warn!("{text}{}{action}", replay.unwrap_or_default());
         return Ok(());
     }
     let reinit = format!("pgherdctl reinit {} {}", shell_quote(&config.scope), shell_quote(&config.name));
@@ -67,6 +85,26 @@ pub(super) async fn before_rewind(
         // `pg_rewind` needs the same WAL.
         false => RewindOutcome::Failed(format!("the data stay as they are, until `{reinit}` replaces them: {text}")),
     })
+}
+
+/// Whether all these commits can have been waiting for a standby. Each session has at most one such commit.
+async fn may_have_waited(installation: &Installation, own: &OwnWal) -> bool {
+    let (Ok(count), Ok(report)) = (&own.count, installation.control_report().await) else { return false };
+    let sessions = report.get("max_connections setting").and_then(|text| text.parse().ok());
+    count.prepared == 0 && sessions.is_some_and(|sessions: u64| count.commits <= sessions)
+}
+
+/// Lets later WAL of unconfirmed commits displace this one. Returns the end of the message for the operator.
+async fn limit_wal(installation: &Installation, wal: &Path, own: &OwnWal) -> String {
+    let (data_dir, wal, id) = (installation.data_dir(), wal.to_owned(), own.id.clone());
+    if let Err(error) = blocking(move || lost_wal::mark_unconfirmed(&data_dir, &wal, &id)).await {
+        tracing::warn!("the WAL of earlier lost commits was not deleted: {error}");
+    }
+    format!(
+        ". Unless the failover was forced, no client that waited for a standby was told that these commits had \
+         succeeded, and you need not act. The agent keeps the last {} such directories with WAL",
+        lost_wal::MAX_UNCONFIRMED
+    )
 }
 
 /// Counts and keeps what a new clone replaces: data that the agent has set aside, or data that `reinit` is about to
@@ -117,10 +155,10 @@ async fn before_deletion(installation: &Installation, source: &Upstream, may_mov
         mark(&moved, &own, &wal).await;
         moved
     } else {
-        keep_data(installation, &own, &wal, cancel).await
+        keep_data(installation, &own, &wal, CopyNeed::OnlyWay, cancel).await
     };
     publish(installation, &own, data.as_ref().ok());
-    tracing::warn!("{}", describe(&own, source, &data, &wal));
+    tracing::warn!("{}{}", describe(&own, source, &data, &wal), advice(&data, &wal));
 }
 
 /// Counts the commits in data that were set aside, and protects them from the limits on such copies.
@@ -141,7 +179,7 @@ async fn examine_copy(
     if !own.is_empty() {
         let (wal, data) = (keep_wal(installation, &own, cancel).await, Ok(copy));
         mark(&data, &own, &wal).await;
-        tracing::warn!("{}", describe(&own, source, &data, &wal));
+        tracing::warn!("{}{}", describe(&own, source, &data, &wal), advice(&data, &wal));
     }
     Ok(())
 }
@@ -181,12 +219,18 @@ async fn kept_copy(installation: &Installation, own: &OwnWal) -> Option<PathBuf>
     blocking(find).await.ok()?
 }
 
-async fn keep_data(installation: &Installation, own: &OwnWal, wal: &Place, cancel: &CancellationToken) -> Place {
+async fn keep_data(
+    installation: &Installation,
+    own: &OwnWal,
+    wal: &Place,
+    need: CopyNeed,
+    cancel: &CancellationToken,
+) -> Place {
     if let Some(copy) = kept_copy(installation, own).await {
         return Ok(copy);
     }
     let (data_dir, limits, cancel) = (installation.data_dir(), limits(installation), cancel.clone());
-    let copied = blocking(move || copy_aside(&data_dir, limits, &cancel)).await;
+    let copied = blocking(move || copy_aside(&data_dir, limits, need, &cancel)).await;
     let copied = copied.unwrap_or_else(|error| Err(error.to_string()));
     mark(&copied, own, wal).await;
     copied
@@ -232,8 +276,11 @@ fn describe(own: &OwnWal, other: &Upstream, data: &Place, wal: &Place) -> String
         Err(why) => format!("{name} may lack commits of this server, which could not be counted: {why}"),
     };
     let part = if own.is_complete || wal.is_err() { "Their WAL is" } else { "A part of their WAL is" };
-    let advice = if data.is_ok() || wal.is_ok() { ". Delete what is no longer needed" } else { "" };
-    format!("{count}. {}. {}{advice}", whereabouts("The data with them are", data), whereabouts(part, wal))
+    format!("{count}. {}. {}", whereabouts("The data with them are", data), whereabouts(part, wal))
+}
+
+fn advice(data: &Place, wal: &Place) -> &'static str {
+    if data.is_ok() || wal.is_ok() { ". Delete what is no longer needed" } else { "" }
 }
 
 fn whereabouts(subject: &str, place: &Place) -> String {

@@ -33,6 +33,8 @@ pub(super) struct OwnWal {
     pub(super) timeline: Timeline,
     /// The transactions, or why they could not be counted.
     pub(super) count: Result<Transactions, String>,
+    /// The position of its last record, if that is known.
+    pub(super) last_record: Option<Lsn>,
     /// The segments that still exist.
     pub(super) segments: Vec<PathBuf>,
     /// The segments contain all of this WAL.
@@ -91,6 +93,7 @@ pub(super) async fn find(
         id: format!("{system_id} {} {}", local.timeline, local.position),
         timeline: local.timeline,
         count: Err(format!("the histories do not show where the WAL parts from that of {}", other.name())),
+        last_record: None,
         segments: Vec::new(),
         is_complete: false,
         is_unlike: false,
@@ -228,7 +231,10 @@ impl<'a> Local<'a> {
             Some(number) => Err(format!("the WAL segment {} no longer exists", self.branch.segment(number, size))),
             None => {
                 match waldump::transactions(self.installation, &segments, size, fork..self.position, cancel).await {
-                    Ok(Some(count)) => Ok(count),
+                    Ok(Some((count, last_record))) => {
+                        own.last_record = last_record;
+                        Ok(count)
+                    }
                     Ok(None) if self.ends_at(fork).await => Ok(Transactions::default()),
                     Ok(None) => {
                         own.is_complete = false;
