@@ -25,7 +25,7 @@ SETUPS := $(addprefix setup-,demo book package quick test container statefulset 
 .PHONY: help demo quick test test-slice test-only test-newest test-release test-seeds test-install run-tests fmt lint \
   doc generated build book install package build-for-glibc image $(SETUPS) setup-citus setup-released record-release \
   bench bench-citus bench-pooler bench-applications bench-at-rest bench-ctl bench-backup bench-links recording campaign fuzz \
-  clean $(addprefix campaign-,plain fleet sites citus)
+  bench-usual soak clean $(addprefix campaign-,plain fleet sites citus)
 
 help:
 	@echo 'make demo          a cluster with three members on this machine'
@@ -169,6 +169,15 @@ bench-applications: setup-test setup-drivers $(if $(PROGRAMS),,build)
 bench-links: export PGHERD_TEST_PROGRAMS := $(abspath $(or $(PROGRAMS),target/release))
 bench-links: setup-test setup-pgcopydb $(if $(PROGRAMS),,build)
 	$(WITH_ROUNDS) $(CARGO) test --locked --test servers -- --ignored --nocapture --test-threads 1 links::benchmark::
+
+# NAME selects one of the benchmarks or soaks. They use the disk, because the data have gigabytes.
+bench-usual soak: export PGHERD_TEST_PROGRAMS := $(abspath $(or $(PROGRAMS),target/release))
+bench-usual: setup-test $(if $(PROGRAMS),,build)
+	$(WITH_ROUNDS) $(CARGO) test --locked --test servers -- --ignored --nocapture --test-threads 1 \
+	  $(if $(NAME),usual::outages::$(NAME),usual::outages:: --skip at_other_sizes)
+
+soak: setup-test $(if $(PROGRAMS),,build)
+	$(ALONE) 'test(usual::soaks::$(NAME))'
 
 bench-pooler: setup-test
 	PGHERD_POOLER_SWITCHOVERS=20 $(CARGO) test --locked --test servers through_haproxy_and_pgbouncer -- --nocapture

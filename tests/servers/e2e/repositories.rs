@@ -122,7 +122,7 @@ impl ObjectStore {
         let arguments = format!(
             "-logtostderr server -dir=store -ip={address} -ip.bind={address} -filer -s3 -s3.port.iceberg=0 \
              -s3.cert.file=store.crt -s3.key.file=store.key -s3.config=users.json -master.volumeSizeLimitMB=64 \
-             -volume.max=30 -volume.preStopSeconds=0"
+             -volume.max=300 -volume.preStopSeconds=0"
         );
         let names = "s3.port s3.port.https filer.port s3.port.grpc filer.port.grpc master.port master.port.grpc \
                      volume.port volume.port.grpc";

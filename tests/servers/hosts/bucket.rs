@@ -24,17 +24,21 @@ pub fn start_store(lab: &mut Lab, host: usize, dir: &Path) -> u16 {
     ports[1]
 }
 
+/// Starts such a store in the directory of a host. Returns the variables with which `init` finds it.
+pub fn start(lab: &mut Lab, host: usize) -> Vec<(&'static str, String)> {
+    let dir = lab.dir(host);
+    vec![
+        ("AWS_ENDPOINT_URL", format!("https://{}:{}", address(host), start_store(lab, host, &dir))),
+        ("AWS_CA_BUNDLE", dir.join("ca.pem").display().to_string()),
+        ("AWS_ACCESS_KEY_ID", "pgherd".to_owned()),
+        ("AWS_SECRET_ACCESS_KEY", SECRET_KEY.to_owned()),
+    ]
+}
+
 #[test]
 fn a_cluster_returns_from_its_bucket() {
     lab::run(|lab| {
-        let dir = lab.dir(3);
-        let url = format!("https://{}:{}", address(3), start_store(lab, 3, &dir));
-        let variables = vec![
-            ("AWS_ENDPOINT_URL", url),
-            ("AWS_CA_BUNDLE", dir.join("ca.pem").display().to_string()),
-            ("AWS_ACCESS_KEY_ID", "pgherd".to_owned()),
-            ("AWS_SECRET_ACCESS_KEY", SECRET_KEY.to_owned()),
-        ];
+        let variables = start(lab, 3);
         let addresses = [0, 1, 2].map(address);
         let init = |host: usize, options: &[&'static str]| {
             [&["init", CLUSTER, "--backup", "s3://backups/all", "--address", &addresses[host]], options].concat()

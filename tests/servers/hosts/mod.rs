@@ -18,11 +18,13 @@ mod life;
 mod logins;
 mod lost_output;
 mod lost_replica;
+mod returning;
 mod rotation;
 mod services;
 mod systemd;
 mod two_sites;
 mod updates;
+mod usual;
 
 use std::fs;
 use std::process::Output;

@@ -1,0 +1,200 @@
+//! Hours under load. No row is lost, no leader changes without a cause, and nothing grows for ever.
+//!
+//! `PGHERD_SOAK_MINUTES` shortens a soak, and `PGHERD_SOAK_CHANGES` sets the number of changes of the leader (200).
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::process::{Command, Stdio};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use nix::sys::signal::Signal;
+
+use super::{Usual, setting, words};
+use crate::hosts::assert_nothing_lost;
+use crate::hosts::lab::{self, CLUSTER, Lab, text};
+use crate::support::network::{self, Cut};
+use crate::support::processes::processes_of;
+use crate::support::services::Service;
+
+/// A backup every three minutes, and little WAL, so that its limits are reached early.
+const CHANGES: [&str; 2] = [
+    "-p shared_buffers=256MB -p max_wal_size=256MB",
+    r#"backup={"schedule": [{"cron": "*/9 * * * *", "type": "full"}, {"cron": "*/3 * * * *", "type": "incremental"}]}"#,
+];
+
+/// Transactions per second. The load leaves time for backups and rewinds.
+const LOAD: &str = "-c 4 -R 100";
+
+/// What must level off, each with the growth that does not count. Sizes are in KiB.
+const AMOUNTS: [(&str, u64); 6] = [
+    ("memory of an agent", 4_096),
+    ("descriptors of an agent", 8),
+    ("documents in the DCS", 16),
+    ("etcd's database", 1_024),
+    ("WAL", 131_072),
+    ("files beside the data", 65_536),
+];
+
+/// The largest value of each of the [`AMOUNTS`] on any host.
+type Sample = [u64; 6];
+
+fn number(script: &str) -> u64 {
+    let output = Command::new("sh").args(["-c", script]).env("ETCDCTL_API", "3").output().unwrap();
+    let printed = String::from_utf8(output.stdout).unwrap();
+    printed.trim().parse().unwrap_or_else(|_| panic!("{script}: {printed}"))
+}
+
+fn sample_host(lab: &Lab, host: usize) -> Sample {
+    let dir = lab.dir(host).display().to_string();
+    let is_agent = |(_, line): &(u32, String)| line.ends_with(&format!("pgherd {dir}/demo.yml "));
+    let (pid, _) = processes_of(&lab.dir(host)).into_iter().find(is_agent).unwrap();
+    let size = |what: &str| number(&format!("du -sck {what} 2>/dev/null | tail -1 | cut -f1"));
+    [
+        number(&format!("awk '/RssAnon/ {{ print $2 }}' /proc/{pid}/status")),
+        fs::read_dir(format!("/proc/{pid}/fd")).unwrap().count() as u64,
+        number(&format!("{} get --prefix / | wc -c", lab.etcdctl(host))) / 1_024,
+        size(&format!("$(find {dir}/etcd -name db)")),
+        size(&format!("{dir}/data/pg_wal")),
+        size(&format!("{dir}/data.*")),
+    ]
+}
+
+fn sample(lab: &Lab) -> Sample {
+    let hosts = [0, 1, 2].map(|host| sample_host(lab, host));
+    std::array::from_fn(|amount| hosts.iter().map(|host| host[amount]).max().unwrap())
+}
+
+/// The last quarter must stay within a fifth of the quarter before it.
+fn assert_level(samples: &[Sample]) {
+    let mut growing = Vec::<&str>::new();
+    for (index, (amount, slack)) in AMOUNTS.iter().enumerate() {
+        let quarter = |number: usize| &samples[samples.len() * number / 4..samples.len() * (number + 1) / 4];
+        let most = [0, 1, 2, 3].map(|number| quarter(number).iter().map(|it| it[index]).max().unwrap());
+        println!("{amount}, the most in each quarter: {most:?}");
+        growing.extend((most[3] > most[2] + most[2] / 5 + slack).then_some(*amount));
+    }
+    assert!(growing.is_empty(), "still growing: {growing:?}");
+}
+
+fn create(lab: &mut Lab) -> Usual<'_> {
+    let cluster = Usual::create(lab, true, CHANGES[0]);
+    cluster.lab.succeeds(0, &["edit-config", "--yes", "-s", CHANGES[1]]);
+    cluster.create_tables(10);
+    cluster
+}
+
+impl Usual<'_> {
+    fn timeline(&self) -> u32 {
+        let name = self.sql(self.writing_host(), "SELECT pg_walfile_name(pg_current_wal_lsn())");
+        u32::from_str_radix(&name[..8], 16).unwrap()
+    }
+
+    /// Makes another member the leader, in one of four ways. Returns the name of that way.
+    fn change_leader(&mut self, leader: usize, turn: u64) -> &'static str {
+        let lose = |it: &mut Self| it.until("other leader", || it.writing_host() != leader);
+        match turn % 4 {
+            0 => {
+                self.lab.succeeds(leader, &["switchover", CLUSTER, "--yes"]);
+                "switchover"
+            }
+            1 => {
+                self.lab.stop(leader);
+                lose(self);
+                self.lab.begin(leader, &["join", "unused"]);
+                "shutdown"
+            }
+            2 => {
+                network::cut(leader, Cut::Peers);
+                lose(self);
+                network::restore(leader);
+                "partition"
+            }
+            _ => {
+                self.signal_postmaster(leader, Signal::SIGSTOP);
+                network::cut(leader, Cut::Cable);
+                self.lab.power_off(leader);
+                lose(self);
+                network::restore(leader);
+                self.lab.begin(leader, &["join", "unused"]);
+                "lost host"
+            }
+        }
+    }
+
+    fn assert_restorable(&mut self) {
+        let leader = self.settle();
+        assert_nothing_lost(self.lab, &self.writer, leader, "the soak");
+        // A scheduled backup may be running.
+        self.until("tested backup", || self.lab.ctl(leader, &words("backup drill")).status.success());
+        println!("{}", text(&self.lab.ctl(leader, &words("backup list"))));
+    }
+}
+
+#[test]
+#[ignore = "release: takes two hours"]
+fn with_changes_of_the_leader() {
+    lab::run(|lab| {
+        let mut cluster = create(lab);
+        let count = setting("PGHERD_SOAK_CHANGES", 200);
+        let period = Duration::from_secs(60 * setting("PGHERD_SOAK_MINUTES", 120) / count);
+        let (mut samples, mut pauses) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
+        for turn in 0..count {
+            let (began, timeline) = (Instant::now(), cluster.timeline());
+            let _load = cluster.start_load(LOAD, "load");
+            let leader = cluster.settle();
+            sleep(period / 2);
+            samples.push(sample(cluster.lab));
+            assert_eq!(cluster.timeline(), timeline, "a failover without a cause{}", cluster.lab.logs());
+            let struck = Instant::now();
+            let way = cluster.change_leader(leader, turn);
+            let _load = cluster.start_load(LOAD, "load");
+            cluster.settle();
+            let pause = cluster.writer.longest_pause_since(struck);
+            println!(
+                "{turn} {way}: no writes for {pause:.1?}, whole after {:.0?}; {:?}",
+                struck.elapsed(),
+                samples.last()
+            );
+            pauses.entry(way).or_default().push(pause);
+            assert_eq!(cluster.timeline(), timeline + 1, "two failovers for one cause{}", cluster.lab.logs());
+            sleep(period.saturating_sub(began.elapsed()));
+        }
+        for (way, pauses) in &mut pauses {
+            pauses.sort();
+            println!("{way}: median {:.1?}, worst {:.1?}", pauses[pauses.len() / 2], pauses[pauses.len() - 1]);
+        }
+        cluster.assert_restorable();
+        assert_level(&samples);
+    });
+}
+
+#[test]
+#[ignore = "release: takes an hour"]
+fn beside_starved_processors_and_a_slow_disk() {
+    lab::run(|lab| {
+        let mut cluster = create(lab);
+        let (leader, timeline) = (cluster.settle(), cluster.timeline());
+        let (began, interruptions, _load) =
+            (Instant::now(), cluster.writer.interruptions(), cluster.start_load(LOAD, "load"));
+        let hog = |script: &str| {
+            let mut command = Command::new("sh");
+            command.args(["-c", script]).current_dir(cluster.lab.programs.parent().unwrap()).stderr(Stdio::null());
+            Service(command.spawn().unwrap())
+        };
+        let cores = std::thread::available_parallelism().unwrap().get();
+        let mut hogs = Vec::from_iter((0..5 * cores).map(|_| hog("while :; do :; done")));
+        hogs.push(hog("while :; do dd if=/dev/zero of=ballast bs=1M count=500 conv=fsync; done"));
+        let (length, mut samples) = (Duration::from_secs(60 * setting("PGHERD_SOAK_MINUTES", 60)), Vec::new());
+        while began.elapsed() < length {
+            sleep(length / 40);
+            samples.push(sample(cluster.lab));
+            let now = (cluster.writing_host(), cluster.timeline(), cluster.writer.interruptions());
+            assert_eq!(now, (leader, timeline, interruptions), "writes were interrupted{}", cluster.lab.logs());
+        }
+        println!("longest pause of writes: {:.1?}", cluster.writer.longest_pause_since(began));
+        drop(hogs);
+        cluster.assert_restorable();
+        assert_level(&samples);
+    });
+}
