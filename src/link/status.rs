@@ -76,7 +76,7 @@ impl Link<'_> {
         Err(LinkError::new(text).next(self.command("refresh")))
     }
 
-    /// Fails if somebody has made the publication leave out a kind of change.
+    /// Fails unless the publication publishes inserts, updates, deletes and truncations.
     async fn check_actions(&self, from: LinkSide) -> Result<(), LinkError> {
         let (name, all) = (&self.object, "pubinsert AND pubupdate AND pubdelete AND pubtruncate");
         if !self.on(from).has(&format!("SELECT FROM pg_publication WHERE pubname = '{name}' AND NOT ({all})")).await? {

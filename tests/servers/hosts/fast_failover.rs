@@ -119,7 +119,7 @@ impl<'a> Witnessed<'a> {
         self.failover_from(leader, begin, end)
     }
 
-    /// The same at once, for this leader.
+    /// Works like [`Self::failover`], but strikes this leader without waiting for a healthy cluster.
     fn failover_from(
         &mut self,
         leader: usize,

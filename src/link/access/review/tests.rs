@@ -19,7 +19,7 @@ fn role(name: &str) -> (String, RoleAccess) {
     (name.to_owned(), role)
 }
 
-/// A role with rights that nobody can use.
+/// Returns a role that has privileges, but has neither `LOGIN` nor a member with it.
 fn idle() -> RoleAccess {
     RoleAccess { can_log_in: false, has_login: false, ..role("idle").1 }
 }

@@ -1,4 +1,4 @@
-//! A table whose owner lacks rights moves, and the link changes nobody's rights for that.
+//! A link replicates a table whose owner lacks privileges on it, and grants no privilege to do so.
 
 use super::{Database, Move, OLD, advised};
 use crate::support::harness::PASSWORD;
