@@ -25,9 +25,10 @@ pub(crate) fn before_promotion(cx: &mut Context<'_>, view: &ClusterView) -> Rule
         cx.warn("Postponing promotion because synchronous replication state was updated by somebody else");
         return Flow::end(Line::PromotionPostponed);
     }
-    if !view.sync.is_empty() && !cx.memory.sync.is_in_force {
+    if view.sync.is_empty() || !cx.memory.sync.is_in_force {
         await_names(cx, view)?;
-        // The first commits may not wait for standbys. Others become eligible when they have confirmed.
+        // The first commits may not wait for standbys. Others become eligible when they have confirmed. A standby
+        // cluster has no `/sync`, and without `/sync` every member is eligible.
         let barred = bar_other_members(cx, view);
         if barred.is_break() {
             remember(cx, view);
@@ -35,7 +36,7 @@ pub(crate) fn before_promotion(cx: &mut Context<'_>, view: &ClusterView) -> Rule
         barred?;
     }
     if cx.settings().is_quorum() {
-        if !view.sync.is_empty() && !view.sync.is_leader(&me) {
+        if !view.sync.is_leader(&me) {
             // The leader in `/sync` can be elected without votes. From the first commit of this member on, that must
             // not be its predecessor. The other members vote as before, and so does the predecessor.
             cx.memory.sync.before_election = None;

@@ -157,6 +157,23 @@ fn an_elected_member_writes_sync_before_its_first_commit() {
     }
 }
 
+/// The leader of a standby cluster or site is promoted without `/sync`, and its first commits wait for no standby.
+#[test]
+fn without_sync_a_leader_bars_the_others_before_its_first_commit() {
+    let alone = SyncState { leader: Some("b".into()), ..SyncState::default() };
+    let modes = [SynchronousMode::Priority, SynchronousMode::Quorum];
+    for (mode, is_strict) in modes.into_iter().flat_map(|mode| [(mode, false), (mode, true)]) {
+        let mut scenario = scenario("b", cluster().leader("b").build()).running(false);
+        (scenario.seen.settings.synchronous_mode, scenario.seen.settings.synchronous_mode_strict) = (mode, is_strict);
+        let decision = scenario.play_until(kept);
+        assert_eq!((written_sync(&decision), task_of(&decision)), (Some(&alone), None), "{mode:?}, {is_strict}");
+        assert_eq!(decision.memory.sync.before_election, Some(SyncState::default()), "for a promotion that fails");
+        scenario.memory = decision.memory;
+        scenario.seen.view.edit().unwrap().sync = alone.clone();
+        assert!(matches!(task_of(&scenario.decide()), Some(Task::Promote { .. })), "{mode:?}, {is_strict}");
+    }
+}
+
 #[test]
 fn a_standby_observes_whether_commits_would_wait() {
     let mut scenario = scenario("b", cluster().build()).running(false);

@@ -90,9 +90,10 @@ impl Sites<'_> {
         command
     }
 
-    /// Begins a command, and powers off the leader of the site `to` at the decision. SIGSTOP comes first, because no
-    /// member may succeed a leader that is promoted and has no synchronous standby yet.
-    fn lose_leader_at_decision(&mut self, at: usize, command: &[&str], to: usize) -> (Child, usize) {
+    /// Begins a command, and powers off the leader of the site `to` at the decision. Returns its host if that is
+    /// still off. No member may succeed a leader that has written `/sync` and has no synchronous standby yet, so
+    /// SIGSTOP comes first. If the leader was faster even so, its host returns.
+    fn lose_leader_at_decision(&mut self, at: usize, command: &[&str], to: usize) -> (Child, Option<usize>) {
         let leader = self.leader(to);
         let processes = processes_of(&self.lab.dir(leader));
         let command = self.until_decision(at, command, to);
@@ -101,7 +102,16 @@ impl Sites<'_> {
             let _ = signal::kill(Pid::from_raw(pid.cast_signed()), Signal::SIGSTOP);
         }
         self.power_off([leader]);
-        (command, leader)
+        let (other, mut keys) = (self.host(to), String::new());
+        self.until("keys of the DCS", MOMENT, || {
+            let script = format!("{} get --prefix --keys-only /", self.lab.etcdctl(other));
+            keys = text(&self.lab.on(other, "/bin/sh").args(["-c", &script]).output().unwrap());
+            keys.contains("/config\n")
+        });
+        let has_barred_others = keys.contains("/sync\n");
+        println!("the lost leader had written /sync: {has_barred_others}");
+        self.power_on(has_barred_others.then_some(leader));
+        (command, (!has_barred_others).then_some(leader))
     }
 
     /// Begins a switchover, and returns when the leader begins to stop its primary.
@@ -186,7 +196,7 @@ fn no_crash_or_cut_loses_a_row() {
         let (command, new) = sites.lose_leader_at_decision(EAST, &["switchover", "--force"], WEST);
         let output = command.wait_with_output().unwrap();
         assert!(output.status.success(), "{}{}", text(&output), sites.lab.logs());
-        sites.power_on([new]);
+        sites.power_on(new);
         sites.assert_all_rows();
 
         println!("the link is cut after the decision");
@@ -204,7 +214,7 @@ fn no_crash_or_cut_loses_a_row() {
         kill(command);
         sites.succeeds(WEST, &["failover", "--site", "west", "--yes"]);
         sites.line.cut(false);
-        sites.power_on(sites.hosts(EAST).chain([leader]));
+        sites.power_on(sites.hosts(EAST).chain(leader));
         sites.assert_kept();
         assert_eq!([0, 3].map(|host| sites.term_at(host)()), [Some(4); 2]);
     });
