@@ -82,7 +82,7 @@ pub(super) struct StartingPoint {
     basis: [String; 2],
     publications: [Option<(u32, String)>; 2],
     history: [String; 2],
-    crashes: [i64; 2],
+    leader_changes: [i64; 2],
     closed: Option<ClosedState>,
     /// See [`Link::clocks`].
     clocks: Option<[i64; 2]>,
@@ -301,13 +301,13 @@ impl Link<'_> {
         let closed =
             if self.settings().is_both_ways { None } else { Some(self.closed_state(turn.writer.other()).await?) };
         let (basis, history, clocks) = (self.basis().await?, self.history().await?, self.clocks().await?);
-        let (publications, crashes) = (self.publications().await?, self.last_crashes().await?);
-        Ok(StartingPoint { turn: turn.number, basis, publications, history, crashes, closed, clocks })
+        let (publications, leader_changes) = (self.publications().await?, self.last_leader_changes().await?);
+        Ok(StartingPoint { turn: turn.number, basis, publications, history, leader_changes, closed, clocks })
     }
 
     /// Records the start of a comparison that found no difference. `None`: rows may differ.
     pub(super) async fn record_comparison(&self, start: Option<StartingPoint>) -> Result<(), LinkError> {
-        let Some(StartingPoint { turn, basis, publications, history, crashes, closed, clocks }) = start else {
+        let Some(StartingPoint { turn, basis, publications, history, leader_changes, closed, clocks }) = start else {
             self.settings.borrow_mut().compared = None;
             return self.patch(&json!({"compared": null})).await;
         };
@@ -317,7 +317,7 @@ impl Link<'_> {
         // A cut-over may have run beside the comparison, and has then recorded the closed side itself.
         let closed = if self.pair.read().await?.number == turn { closed } else { self.settings().closed };
         self.save(|it| {
-            (it.history, it.closed, it.known_crashes) = (Some(history), closed, crashes);
+            (it.history, it.closed, it.known_leader_changes) = (Some(history), closed, leader_changes);
             it.compared_publications = publications;
         })
         .await?;

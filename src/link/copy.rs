@@ -501,7 +501,6 @@ pub async fn refresh(mut link: Link<'_>, terms: &CopyTerms<'_>, is_fast: Option<
     let publishers = link.streaming().await?;
     link.check_names(&publishers, terms.exclude).await?;
     take_options(link, terms);
-    is_fast.into_iter().for_each(|is_fast| link.settings.borrow_mut().is_fast = is_fast);
     for from in &publishers {
         // A disabled subscription is enabled. A lost one is not made again, because it would skip changes.
         if link.subscription(*from).await?.is_none_or(|found| found.is_enabled) {
@@ -515,6 +514,11 @@ pub async fn refresh(mut link: Link<'_>, terms: &CopyTerms<'_>, is_fast: Option<
     let copy = if new.is_empty() { String::new() } else { format!(", and copy {}", some_of(&new)) };
     if !link.confirm(&format!("update the addresses, roles and settings of link {}{copy}", link.dbname)).await? {
         return Ok(Exit::Done);
+    }
+    if let Some(is_fast) = is_fast {
+        // What an earlier failover may have lost depends on the setting that it met.
+        link.notice_history().await?;
+        link.settings.borrow_mut().is_fast = is_fast;
     }
     Box::pin(carry_out(link, true, Order::RefreshLink { link: link.dbname.clone() })).await
 }

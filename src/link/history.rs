@@ -30,7 +30,7 @@ impl Link<'_> {
     }
 
     /// By side, the time of the last change of the leader, in milliseconds since the epoch; 0: there was none.
-    pub(super) async fn last_crashes(&self) -> Result<[i64; 2], LinkError> {
+    pub(super) async fn last_leader_changes(&self) -> Result<[i64; 2], LinkError> {
         let mut times = [0; 2];
         for side in LinkSide::BOTH {
             times[side] = self.leader_changes(side).await?.iter().map(|change| change.at_ms).max().unwrap_or(0);
@@ -72,6 +72,13 @@ impl Link<'_> {
 
     /// Fails if a side may have gone back in time since the last comparison that held.
     pub(super) async fn check_history(&self) -> Result<(), LinkError> {
+        let Some(cause) = self.notice_history().await? else { return Ok(()) };
+        let error = LinkError::new(format!("the sides of link {} may have different rows", self.dbname));
+        Err(error.because(cause).next(self.command("compare")))
+    }
+
+    /// Records the doubt if a side may have gone back in time, and returns its cause.
+    pub(super) async fn notice_history(&self) -> Result<Option<String>, LinkError> {
         let (now, settings) = (self.history().await?, self.settings());
         // An upgrade empties the history.
         let is_back = |side: &LinkSide| {
@@ -82,7 +89,7 @@ impl Link<'_> {
             let may_lack = |it: &LeaderChange| {
                 let is_unprotected = settings.is_fast || is_crash(it.cause);
                 let has_left_some = it.left_bytes != Some(0) && it.left_commits != Some(0);
-                is_unprotected && has_left_some && it.at_ms > settings.known_crashes[side]
+                is_unprotected && has_left_some && it.at_ms > settings.known_leader_changes[side]
             };
             crashed = crashed.or(self.leader_changes(side).await?.iter().any(may_lack).then_some(side));
         }
@@ -93,13 +100,13 @@ impl Link<'_> {
                 format!("{} has failed over {when}, and may lack the last rows before that", self.label(side))
             }
             (None, None) if settings.is_in_doubt => {
-                "a comparison has found a difference, or a subscription or a trigger of the link was disabled, as after a \
-                 restore".to_owned()
+                "a comparison has found a difference, a failover may have lost rows, or a subscription or a trigger of \
+                 the link was disabled, as after a restore"
+                    .to_owned()
             }
-            (None, None) => return Ok(()),
+            (None, None) => return Ok(None),
         };
         self.doubt().await?;
-        let error = LinkError::new(format!("the sides of link {} may have different rows", self.dbname));
-        Err(error.because(cause).next(self.command("compare")))
+        Ok(Some(cause))
     }
 }

@@ -105,8 +105,9 @@ pub(super) struct LinkSettings {
     pub(super) closed: Option<ClosedState>,
     /// [`Link::history`](super::Link::history) at the creation, or at the last comparison that held.
     pub(super) history: Option<[String; 2]>,
-    /// [`Link::last_crashes`](super::Link::last_crashes) at that time.
-    pub(super) known_crashes: [i64; 2],
+    /// [`Link::last_leader_changes`](super::Link::last_leader_changes) at that time.
+    #[serde(rename = "known_crashes")]
+    pub(super) known_leader_changes: [i64; 2],
     /// A side may have gone back in time since. The agents read this.
     pub(super) is_in_doubt: bool,
     /// `link drop` has passed its checks, so a missing part of the link is no sign of a restore.

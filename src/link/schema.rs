@@ -186,8 +186,8 @@ impl Link<'_> {
         let known = BTreeSet::from_iter(differences(&[original, copy], [""; 2]).into_keys());
         self.defer_indexes().await?;
         let history = Some(self.history().await?);
-        let crashes = self.last_crashes().await?;
-        self.save(|it| (it.known_differences, it.history, it.known_crashes) = (known, history, crashes)).await
+        let changes = self.last_leader_changes().await?;
+        self.save(|it| (it.known_differences, it.history, it.known_leader_changes) = (known, history, changes)).await
     }
 
     /// Returns the statements that have failed.

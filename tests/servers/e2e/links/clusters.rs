@@ -257,3 +257,21 @@ fn lost_leaders_leave_a_one_way_link_exact() {
 fn lost_leaders_leave_a_two_way_link_exact() {
     on_hosts(lose_leaders(true));
 }
+
+#[test]
+fn a_failover_with_fast_stays_in_doubt_after_safe() {
+    on_hosts(async {
+        let Some(([_west, mut demo], _)) = start_on_hosts().await else { return };
+        link(&demo, "create shop --from-context west --yes", 0, &[]);
+        link(&demo, "refresh shop --fast --yes", 0, &[]);
+        link(&demo, "compare shop", 0, &[]);
+        let lost = demo.settled_leader(LONG).await;
+        demo.lose_host(lost);
+        let is_recorded = async || text(&demo.ctl(&["history", "-f", "json"])).contains(r#""cause": "host""#);
+        demo.until("the record of a lost host", LONG, is_recorded).await;
+        link(&demo, "refresh shop --safe --yes", 0, &["a failover may have lost rows", "link compare"]);
+        link(&demo, "cutover shop --yes", 1, &[]);
+        link(&demo, "compare shop", 0, &[]);
+        link(&demo, "list", 0, &[]);
+    });
+}
