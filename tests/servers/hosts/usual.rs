@@ -121,6 +121,12 @@ impl<'a> Usual<'a> {
         Service(command.stdout(output.try_clone().unwrap()).stderr(output).spawn().unwrap())
     }
 
+    /// Fails if the pgbench that prints into this file has ended, because the figures would then be of an idle cluster.
+    fn assert_runs(&self, load: &mut Service, file: &str) {
+        let printed = || fs::read_to_string(self.lab.programs.with_file_name(file)).unwrap();
+        assert!(load.0.try_wait().unwrap().is_none(), "the load has ended: {}{}", printed(), self.lab.logs());
+    }
+
     /// Fills pgbench's tables. A scale of 67 is 1 GB.
     fn create_tables(&self, scale: u64) {
         let output = self.pgbench(&format!("-i -q -I dtGvp -s {scale}")).output().unwrap();

@@ -126,14 +126,15 @@ impl Usual<'_> {
             Event::BusyCrash => it.signal_postmaster(leader, Signal::SIGKILL),
         });
         drop(load);
-        let (_load, since) = (rate.map(|_| self.start_load("-c 8", "busy")), stopped.elapsed().as_secs_f64());
+        let (load, since) = (rate.map(|_| self.start_load("-c 8", "busy")), stopped.elapsed().as_secs_f64());
         let new = self.writing_host();
         let streams = "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming'";
         self.until("two standbys", || self.sql(new, streams) == "2");
         let streaming = stopped.elapsed().as_secs_f64();
-        let throughput = rate.map_or(f64::NAN, |rate| {
+        let throughput = rate.zip(load).map_or(f64::NAN, |(rate, mut load)| {
             let second = || self.rates().iter().position(|reached| *reached >= 0.9 * rate);
             self.until("throughput", || second().is_some() || stopped.elapsed() > THROUGHPUT_LIMIT);
+            self.assert_runs(&mut load, "busy");
             println!("transactions of each second until {rate:.0}: {:.0?}", self.rates());
             second().map_or(f64::INFINITY, |second| since + second as f64)
         });

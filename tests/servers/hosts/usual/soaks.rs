@@ -141,9 +141,10 @@ fn with_changes_of_the_leader() {
         let (mut samples, mut pauses) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
         for turn in 0..count {
             let (began, timeline) = (Instant::now(), cluster.timeline());
-            let _load = cluster.start_load(LOAD, "load");
+            let mut load = cluster.start_load(LOAD, "load");
             let leader = cluster.settle();
             sleep(period / 2);
+            cluster.assert_runs(&mut load, "load");
             samples.push(sample(cluster.lab));
             assert_eq!(cluster.timeline(), timeline, "a failover without a cause{}", cluster.lab.logs());
             let struck = Instant::now();
@@ -175,7 +176,7 @@ fn beside_starved_processors_and_a_slow_disk() {
     lab::run(|lab| {
         let mut cluster = create(lab);
         let (leader, timeline) = (cluster.settle(), cluster.timeline());
-        let (began, interruptions, _load) =
+        let (began, interruptions, mut load) =
             (Instant::now(), cluster.writer.interruptions(), cluster.start_load(LOAD, "load"));
         let hog = |script: &str| {
             let mut command = Command::new("sh");
@@ -188,6 +189,7 @@ fn beside_starved_processors_and_a_slow_disk() {
         let (length, mut samples) = (Duration::from_secs(60 * setting("PGHERD_SOAK_MINUTES", 60)), Vec::new());
         while began.elapsed() < length {
             sleep(length / 40);
+            cluster.assert_runs(&mut load, "load");
             samples.push(sample(cluster.lab));
             let now = (cluster.writing_host(), cluster.timeline(), cluster.writer.interruptions());
             assert_eq!(now, (leader, timeline, interruptions), "writes were interrupted{}", cluster.lab.logs());
