@@ -96,7 +96,7 @@ impl Link<'_> {
         let cluster = self.label(Target);
         names.iter().try_for_each(|name| {
             self.operator
-                .warn(&format!("{name} gives other roles a superuser's rights, which may reach all of {cluster}"))
+                .warn(&format!("{name} may give other roles a superuser's rights, which reach all of {cluster}"))
         })
     }
 

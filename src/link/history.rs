@@ -13,13 +13,16 @@ const LAST_RESTORE: &str = "SELECT line FROM regexp_split_to_table(encode(pg_rea
       left(pg_walfile_name(pg_current_wal_lsn()), 8)), 0, 16000000, true), 'escape'), '\\n') WITH ORDINALITY lines (line, number) \
     WHERE line ~ '^[0-9]' AND line !~ 'no recovery target specified$' ORDER BY number DESC LIMIT 1";
 
-/// Whether the old leader's postmaster may have died before its other processes. A subscription then stops waiting for
-/// the standby, and still confirms its commit to the publisher. After a signal or with its host, it ends before that.
-fn is_crash(cause: Cause) -> bool {
-    match cause {
-        Cause::Server | Cause::Agent | Cause::Unknown => true,
-        Cause::Operator | Cause::Shutdown | Cause::Host | Cause::Lease | Cause::Dcs | Cause::Network => false,
-    }
+/// Whether the next leader of a following side may lack a commit that the old leader has confirmed to the publisher.
+/// That needs `--fast`, or a postmaster that has died before its other processes: a subscription then stops waiting for
+/// the standby. Only an old leader that has stopped its server itself, and has said where, rules that out.
+fn may_lose_rows(change: &LeaderChange, is_fast: bool) -> bool {
+    let may_have_crashed = match change.cause {
+        // To the other members, a host whose processes are all killed looks like a lost one.
+        Cause::Server | Cause::Agent | Cause::Host | Cause::Lease | Cause::Unknown => true,
+        Cause::Operator | Cause::Shutdown | Cause::Dcs | Cause::Network => change.left_bytes.is_none(),
+    };
+    (is_fast || may_have_crashed) && change.left_bytes != Some(0) && change.left_commits != Some(0)
 }
 
 impl Link<'_> {
@@ -87,16 +90,14 @@ impl Link<'_> {
         let mut crashed = None;
         for side in self.publishers(&self.pair.read().await?).into_iter().map(LinkSide::other) {
             let may_lack = |it: &LeaderChange| {
-                let is_unprotected = settings.is_fast || is_crash(it.cause);
-                let has_left_some = it.left_bytes != Some(0) && it.left_commits != Some(0);
-                is_unprotected && has_left_some && it.at_ms > settings.known_leader_changes[side]
+                it.at_ms > settings.known_leader_changes[side] && may_lose_rows(it, settings.is_fast)
             };
             crashed = crashed.or(self.leader_changes(side).await?.iter().any(may_lack).then_some(side));
         }
         let cause = match (LinkSide::BOTH.into_iter().find(is_back), crashed) {
             (Some(side), _) => format!("{} has gone back in time", self.label(side)),
             (None, Some(side)) => {
-                let when = if settings.is_fast { "with --fast" } else { "after a crash" };
+                let when = if settings.is_fast { "with --fast" } else { "after a crash or the loss of a host" };
                 format!("{} has failed over {when}, and may lack the last rows before that", self.label(side))
             }
             (None, None) if settings.is_in_doubt => {
@@ -108,5 +109,41 @@ impl Link<'_> {
         };
         self.doubt().await?;
         Ok(Some(cause))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use pgherd_cluster::Timeline;
+
+    #[test]
+    fn a_change_of_the_leader_is_safe_only_if_the_old_leader_has_said_so() {
+        // The bytes and commits that the old leader has left, and whether rows may be lost without and with `--fast`.
+        let rows = [
+            (Cause::Operator, Some(0), None, [false, false]),
+            (Cause::Operator, None, None, [true, true]),
+            (Cause::Dcs, Some(90), Some(1), [false, true]),
+            (Cause::Network, None, None, [true, true]),
+            (Cause::Host, None, None, [true, true]),
+            (Cause::Host, Some(90), Some(1), [true, true]),
+            (Cause::Host, Some(90), Some(0), [false, false]),
+            (Cause::Lease, Some(90), None, [true, true]),
+            (Cause::Server, Some(90), Some(1), [true, true]),
+        ];
+        for (cause, left_bytes, left_commits, expected) in rows {
+            let change = LeaderChange {
+                timeline: Timeline(2),
+                from: Some("a".into()),
+                to: "b".into(),
+                cause,
+                at_ms: 1,
+                pause_ms: None,
+                is_pause_estimated: false,
+                left_bytes,
+                left_commits,
+            };
+            assert_eq!([false, true].map(|is_fast| may_lose_rows(&change, is_fast)), expected, "{change:?}");
+        }
     }
 }

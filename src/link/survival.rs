@@ -31,7 +31,7 @@ async fn of_cluster(end: &ClusterEnd<'_>, publishes: bool) -> Result<Option<Weak
         Ok(Some((why.to_owned(), end.command(format!("{verb} {} {options}", end.name).trim_end()))))
     };
     if candidates(end).next().is_none() {
-        return weakness("no standby of it runs", "forecast");
+        return weakness("no standby of it runs", "explain failover");
     }
     if !end.settings().is_synchronous() {
         return weakness("its replication is asynchronous", "edit-config -s synchronous_mode=quorum");

@@ -186,10 +186,15 @@ impl RolePair<'_> {
         } else if let Some(rights) = surplus(old, new) {
             found.warnings.push(format!("role {name} will lack its special rights on {here}: {rights}"));
         }
-        // The way back returns the special rights that the move has left out.
-        if let Some(rights) = surplus(new, old).filter(|_| self.writer == Source && !old.is_owner) {
+        if let Some(rights) = surplus(new, old) {
             let text = format!("{here}: role {name} has special rights that it lacks on {there}: {rights}");
-            found.obstacles.push(unequal(text, format!("take them away on {here}")));
+            match self.writer {
+                // `promoted_owners` names it.
+                Source if old.is_owner => {}
+                Source => found.obstacles.push(unequal(text, format!("take them away on {here}"))),
+                // They may be those that the move has left out, so they do not stop the way back.
+                Target => found.warnings.push(text),
+            }
         }
         for granted in BTreeSet::from_iter(old.memberships.keys().chain(new.memberships.keys())) {
             let (wanted, own) = (old.memberships.get(granted), new.memberships.get(granted));

@@ -71,7 +71,7 @@ fn only_a_password_that_the_link_has_copied_is_replaced() {
 fn each_other_difference_is_named() {
     let shared: Change = |it| it.get_mut("team").unwrap().reaches_further = true;
     let owner: Change = |it| app(it).is_owner = true;
-    let rows: [(LinkSide, [Change; 2], &str); 15] = [
+    let rows: [(LinkSide, [Change; 2], &str); 16] = [
         (Source, [SAME, SAME], ""),
         (Source, [MEMBER, SAME], "role app is no member of team, unlike on old -> GRANT team TO app"),
         (
@@ -97,7 +97,8 @@ fn each_other_difference_is_named() {
         ),
         (Source, [SAME, SPECIAL], "Access demo: role app has special rights that it lacks on old: CREATEROLE"),
         (Source, [owner, SPECIAL], "Code old: the code of role app would get its special rights in demo: CREATEROLE"),
-        (Target, [SPECIAL, SAME], ""),
+        (Target, [SPECIAL, SAME], "old: role app has special rights that it lacks on demo: CREATEROLE"),
+        (Target, [SAME, SPECIAL], "role app will lack its special rights on old: CREATEROLE"),
         (Target, [SAME, |it| it.extend([("idle".to_owned(), idle())])], ""),
     ];
     for (writer, changes, expected) in rows {

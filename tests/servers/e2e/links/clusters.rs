@@ -259,17 +259,16 @@ fn lost_leaders_leave_a_two_way_link_exact() {
 }
 
 #[test]
-fn a_failover_with_fast_stays_in_doubt_after_safe() {
+fn a_lost_leader_of_the_following_side_leaves_the_link_in_doubt() {
     on_hosts(async {
         let Some(([_west, mut demo], _)) = start_on_hosts().await else { return };
         link(&demo, "create shop --from-context west --yes", 0, &[]);
-        link(&demo, "refresh shop --fast --yes", 0, &[]);
         link(&demo, "compare shop", 0, &[]);
         let lost = demo.settled_leader(LONG).await;
         demo.lose_host(lost);
         let is_recorded = async || text(&demo.ctl(&["history", "-f", "json"])).contains(r#""cause": "host""#);
         demo.until("the record of a lost host", LONG, is_recorded).await;
-        link(&demo, "refresh shop --safe --yes", 0, &["a failover may have lost rows", "link compare"]);
+        link(&demo, "list", 1, &["demo has failed over after a crash or the loss of a host", "link compare"]);
         link(&demo, "cutover shop --yes", 1, &[]);
         link(&demo, "compare shop", 0, &[]);
         link(&demo, "list", 0, &[]);

@@ -43,6 +43,45 @@ const CLOUD: &str = "ALTER ROLE postgres RENAME TO provider; CREATE ROLE postgre
     CREATE ROLE batch LOGIN; GRANT SELECT ON orders TO batch; \
     GRANT SELECT ON pg_authid TO report; GRANT EXECUTE ON FUNCTION pg_read_file(text) TO report";
 
+/// Each way in which a superuser lends its rights, and the object that the warning names.
+const LENT: [(&str, &str); 6] = [
+    (
+        "CREATE VIEW hidden AS TABLE pg_shadow; CREATE VIEW shadow AS TABLE hidden; GRANT SELECT (passwd) ON shadow TO batch",
+        "view lent.shadow",
+    ),
+    (
+        "CREATE EXTENSION dblink; GRANT EXECUTE ON FUNCTION dblink_connect_u(text) TO batch",
+        "dblink_connect_u(pg_catalog.text)",
+    ),
+    (
+        "CREATE EXTENSION file_fdw; CREATE SERVER files FOREIGN DATA WRAPPER file_fdw;
+         CREATE FOREIGN TABLE file (line text) SERVER files OPTIONS (filename 'PG_VERSION'); ALTER TABLE file OWNER TO batch",
+        "foreign table lent.file",
+    ),
+    (
+        "CREATE TABLE ruled (id int PRIMARY KEY); GRANT INSERT ON ruled TO batch;
+         CREATE RULE shows AS ON INSERT TO ruled DO INSTEAD SELECT rolpassword FROM pg_authid",
+        "table lent.ruled",
+    ),
+    (
+        "CREATE FUNCTION fires() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER AS 'BEGIN RETURN new; END';
+         REVOKE ALL ON FUNCTION fires FROM PUBLIC; CREATE TRIGGER fires BEFORE INSERT ON ruled FOR EACH ROW EXECUTE FUNCTION fires()",
+        "function lent.fires()",
+    ),
+    ("CREATE FUNCTION one() RETURNS int LANGUAGE sql SECURITY DEFINER RETURN 1", "function lent.one()"),
+];
+
+fn assert_lent_rights_are_named(it: &Move) {
+    it.old.sql("CREATE SCHEMA lent; CREATE EXTENSION pg_stat_statements SCHEMA lent");
+    it.old.sql("GRANT SELECT ON lent.pg_stat_statements TO batch");
+    LENT.iter().for_each(|(statements, _)| drop(it.old.sql(&format!("SET search_path = lent; {statements}"))));
+    let printed = it.link("create shop SOURCE --dry-run --accept schema", 0, &[]);
+    let warnings = Vec::from_iter(printed.lines().filter_map(|line| Some(line.split_once(" may give other roles")?.0)));
+    assert!(LENT.iter().all(|(_, name)| warnings.iter().any(|warning| warning.ends_with(name))), "{printed}");
+    assert_eq!(warnings.len(), LENT.len(), "{printed}");
+    it.old.sql("DROP SCHEMA lent CASCADE");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn no_role_gains_rights_in_the_cluster() {
     let Some(mut it) = Move::start(17, 1, "SUPERUSER", ORDERS).await else { return };
@@ -62,13 +101,7 @@ async fn no_role_gains_rights_in_the_cluster() {
         "ALTER ROLE report CREATEDB",
         "ON DATABASE \"staff\" FROM PUBLIC",
     ];
-    it.old.sql("CREATE VIEW hidden AS TABLE pg_shadow; CREATE VIEW shadow AS TABLE hidden; GRANT SELECT (passwd) ON shadow TO batch");
-    it.old.sql("CREATE EXTENSION pg_stat_statements; GRANT SELECT ON pg_stat_statements TO batch");
-    it.old.sql("CREATE EXTENSION dblink; GRANT EXECUTE ON FUNCTION dblink_connect_u(text) TO batch");
-    let lent = ["view public.shadow gives other roles", "dblink_connect_u(pg_catalog.text) gives other roles"];
-    let printed = it.link("create shop SOURCE --dry-run --accept schema", 0, &lent);
-    assert_eq!(printed.matches("gives other roles").count(), 2, "{printed}");
-    it.old.sql("DROP VIEW shadow, hidden; DROP EXTENSION dblink, pg_stat_statements");
+    assert_lent_rights_are_named(&it);
     it.link("create shop SOURCE --yes", 0, &said);
     it.link("compare shop", 0, &[]);
     let said =
