@@ -71,7 +71,7 @@ groups:
       summary: No member of cluster {{ $labels.scope }} would be promoted if its leader were lost
       runbook: pgherdctl runbook no-failover
       runbook_url: file:///usr/share/doc/pgherd/book/runbooks/no-failover.html
-      description: "`pgherdctl forecast {{ $labels.scope }}` shows why."
+      description: "`pgherdctl explain {{ $labels.scope }} failover` shows why."
   - alert: PgherdDcsUnreachable
     # 0: never since the agent was started.
     expr: time() - (patroni_dcs_last_seen > 0) > 60 or patroni_dcs_last_seen == 0

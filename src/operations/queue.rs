@@ -207,7 +207,7 @@ impl OperationQueue {
             return Ok(());
         }
         let busy = "the work after an upgrade is going on, or an old copy of the data is being deleted; wait for its \
-                    end, or cancel the former (pgherdctl upgrade --cancel)";
+                    end, or cancel the former (pgherdctl op list, pgherdctl op cancel)";
         let lock = tokio::time::timeout(TURN_LIMIT, self.host.staged_data().lock_owned());
         lock.await.map(drop).map_err(|_| busy.to_owned())
     }

@@ -90,6 +90,7 @@ pub fn explain_without_keys(facts: &Facts<'_>) -> Option<Explanation> {
         conditions: health.present().map(|condition| health.entry(condition)).collect(),
         members: Vec::new(),
         commit_wait: facts.view.first_waiting_commits(),
+        forecast: None,
     })
 }
 
@@ -115,6 +116,7 @@ pub fn explain_facts(facts: &Facts<'_>, survey: &Survey, question: &Question) ->
         runbook: None,
         conditions: explainer.health.present().map(|condition| explainer.health.entry(condition)).collect(),
         commit_wait: facts.view.first_waiting_commits(),
+        forecast: None,
         members: survey.view.members.iter().map(|member| explainer.chance(member)).collect(),
     };
     explanation.members.sort_by_key(|member| (member.chance != ChanceWord::Leads, member.name.clone()));
@@ -348,7 +350,6 @@ impl Explainer<'_> {
         explanation.reasons.extend(sites::held_back(self.survey, &self.situation));
         let witnesses = self.survey.fast_failover().filter(|_| self.host_obstacle().is_none());
         explanation.reasons.extend(witnesses.map(|it| format!("fast failover is {}", fast_failover(&it))));
-        explanation.next.push(self.facts.target().ctl("forecast", &[]).to_string());
     }
 
     fn switchover(&self, leader: &str, explanation: &mut Explanation) {

@@ -49,6 +49,7 @@ pub fn explain_outage(cluster: &str, outage: EtcdProblem, members: Option<&Membe
         conditions: Vec::new(),
         members: Vec::new(),
         commit_wait,
+        forecast: None,
     }
 }
 

@@ -80,7 +80,7 @@ fn indexes(facts: &Facts<'_>, part: &Part, found: &mut Found) {
         }
     };
     found.raise(INDEXES_OUTDATED, text).within(part).next(match work.given_up().next() {
-        Some(index) => facts.view.target(part).ctl("query", &["-d", &index.database, "-c", &index.reindex()]),
+        Some(index) => facts.view.target(part).ctl("psql", &["-d", &index.database, "--", "-c", &index.reindex()]),
         None => Step::say("the leader does that by itself; its log names what fails"),
     });
 }
@@ -101,7 +101,7 @@ mod tests {
             ("3", json!({"outdated": [index("a")]}), None),
             ("2", json!({"databases": pending}), Some(("are right in my shop", "by itself"))),
             ("2", json!({"databases": pending, "outdated": many, "unnamed": 2}), Some(("and 3 more", "by itself"))),
-            ("2", json!({"outdated": [index("a")]}), Some(("a in my shop", "-d 'my shop' -c 'REINDEX INDEX CONC"))),
+            ("2", json!({"outdated": [index("a")]}), Some(("a in my shop", "-d 'my shop' -- -c 'REINDEX INDEX CONC"))),
         ] {
             let id = |last: &str| format!("771026718438591667{last}");
             let record = json!({"from_id": id("1"), "to_id": id(to_id), "version": 18, "later": later});

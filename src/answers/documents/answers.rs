@@ -191,6 +191,9 @@ pub struct Explanation {
     pub members: Vec<MemberChance>,
     /// Why commits wait; null if they do not.
     pub commit_wait: Option<WaitingCommits>,
+    /// What the loss of the leader would cost. Only for `failover`, and while there is a leader.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub forecast: Option<Forecast>,
 }
 
 impl Document for Explanation {

@@ -186,6 +186,7 @@ pub fn explanation(explanation: &Explanation, format: Format, style: TermStyle) 
     } else if !explanation.members.is_empty() {
         lines.push(members_table(&explanation.members, style));
     }
+    lines.extend(explanation.forecast.iter().flat_map(|forecast| costs(forecast, &explanation.reasons, style)));
     let labels = std::iter::once("next").chain(std::iter::repeat("else"));
     lines.extend(labels.zip(&explanation.next).map(|(label, step)| format!("{label}: {}", printable::line(step))));
     lines.extend(explanation.runbook.map(|it| format!("runbook: {}", it.command())));
@@ -375,18 +376,9 @@ pub fn forecast(forecast: &Forecast, format: Format, style: TermStyle) -> String
     let tone = if forecast.has_successor() { Shade::Strong } else { Shade::Bad };
     let mut lines = forecast.commit_wait.as_ref().map(|it| waiting_commits(it, style)).unwrap_or_default();
     lines.push(pgherdctl::styled(&printable::line(&successors(forecast)), tone, style));
-    if !forecast.faults.is_empty() {
-        lines.push(faults_table(&forecast.faults, style));
-    }
-    let remarks = forecast.faults.iter().filter_map(|cost| Some((fault_word(cost.fault), cost.remark.as_ref()?)));
-    lines.extend(remarks.map(|(fault, remark)| wrapped("", &format!("{fault}: {remark}."), 2, style)));
+    lines.extend(costs(forecast, &[], style));
     let excluded = forecast.excluded.iter().map(|one| format!("{} would not take over: {}.", one.name, one.why));
     lines.extend(excluded.map(|line| wrapped("", &line, 2, style)));
-    lines.extend(forecast.needed_hosts.iter().map(|line| wrapped("", &format!("Note: {line}."), 2, style)));
-    lines.extend(forecast.double_loss.iter().map(|line| wrapped("", &format!("Two hosts: {line}."), 2, style)));
-    lines.extend(forecast.shards.iter().map(|line| wrapped("", &format!("Citus: {line}."), 2, style)));
-    lines.extend(forecast.sites.iter().map(|line| wrapped("", &format!("Sites: {line}."), 2, style)));
-    lines.extend(forecast.consumers.iter().map(|line| wrapped("", &format!("Logical consumers: {line}."), 2, style)));
     let line = |it: &FaultCost| {
         let seconds = optional(it.pause_seconds);
         vec![
@@ -400,6 +392,20 @@ pub fn forecast(forecast: &Forecast, format: Format, style: TermStyle) -> String
     let tsv = tsv.chain(forecast.faults.iter().map(line)).collect();
     let first = forecast.successors.first().into_iter().flatten().map(String::as_str);
     shown(forecast, format, lines.join("\n"), tsv, first.collect())
+}
+
+/// The table of the faults, and the remarks on them that are not among the sentences that are `said`.
+fn costs(forecast: &Forecast, said: &[String], style: TermStyle) -> Vec<String> {
+    let table = (!forecast.faults.is_empty()).then(|| faults_table(&forecast.faults, style));
+    let remarks = forecast.faults.iter().filter_map(|cost| Some((fault_word(cost.fault), cost.remark.as_ref()?)));
+    let remarks = remarks
+        .chain(forecast.needed_hosts.iter().map(|text| ("Note", text)))
+        .chain(forecast.double_loss.iter().map(|text| ("Two hosts", text)))
+        .chain(forecast.shards.iter().map(|text| ("Citus", text)))
+        .chain(forecast.sites.iter().map(|text| ("Sites", text)))
+        .chain(forecast.consumers.iter().map(|text| ("Logical consumers", text)));
+    let remarks = remarks.filter(|(_, text)| !said.iter().any(|sentence| sentence.contains(*text)));
+    table.into_iter().chain(remarks.map(|(label, text)| wrapped("", &format!("{label}: {text}."), 2, style))).collect()
 }
 
 /// The part of the leader's system that a fault concerns.
@@ -467,6 +473,7 @@ mod tests {
     fn shown(about: &str, members: Vec<MemberChance>) -> String {
         let document = Explanation {
             conditions: Vec::new(),
+            forecast: None,
             commit_wait: None,
             cluster: "demo".to_owned(),
             about: about.to_owned(),

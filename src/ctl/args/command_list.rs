@@ -4,8 +4,8 @@ use pgherd_answers::render::python;
 
 /// Each group with its commands. A test fails if a command is missing.
 pub const COMMAND_GROUPS: [(&str, &[&str]); 7] = [
-    ("Look", &["list", "topology", "top", "web", "version"]),
-    ("Diagnose", &["explain", "runbook", "forecast", "doctor", "check", "history", "events", "incident"]),
+    ("Look", &["list", "top", "web", "version"]),
+    ("Diagnose", &["explain", "runbook", "doctor", "check", "history", "events"]),
     (
         "Maintain",
         &[
@@ -26,9 +26,17 @@ pub const COMMAND_GROUPS: [(&str, &[&str]); 7] = [
         ],
     ),
     ("Repair; may lose data", &["failover", "reinit", "forget", "dcs", "remove"]),
-    ("Configure and connect", &["show-config", "edit-config", "login", "rotate", "generate", "dsn", "psql", "query"]),
+    ("Configure and connect", &["show-config", "edit-config", "login", "rotate", "generate", "dsn", "psql"]),
     ("Back up and restore", &["backup", "restore-point", "recover", "restore", "clone"]),
     ("Move", &["link", "migrate", "demote-cluster", "promote-cluster"]),
+];
+
+/// Commands that keep working, each with the one that the help offers in its place. patronictl shows its own.
+const REPLACED: [(&str, &str); 4] = [
+    ("topology", "list --tree"),
+    ("forecast", "explain failover"),
+    ("incident", "events --report"),
+    ("query", "psql -- -c STATEMENT"),
 ];
 
 /// The commands of the short help, in the order in which a new user needs them.
@@ -62,21 +70,26 @@ In trouble? Start with:
 ";
 
 /// Commands for similar purposes, with the text that tells them apart in the help of each.
-const NEIGHBOURS: [(&[&str], &str); 3] = [
+const NEIGHBOURS: [(&[&str], &str); 4] = [
     (
         &["list", "check", "doctor", "wait"],
         "To judge health: `list --check` is for scripts, `check` for monitoring systems, `doctor` finds what will fail \
          at the next fault, and `wait` ends when a state is reached.",
     ),
     (
-        &["history", "op", "events", "incident", "explain"],
+        &["history", "op", "events", "explain"],
         "To see the past: `history` has the changes of the leader, `op list` the commands, `events` all that the agents \
-         have seen, `incident` that with PostgreSQL's log, and `explain --at` one moment.",
+         have seen, and `explain --at` one moment.",
     ),
     (
         &["flush", "backup", "upgrade"],
-        "To cancel: `op cancel` takes the ID of any operation. `flush`, `backup cancel` and `upgrade --cancel` do the \
-         same for their kind, without an ID.",
+        "To cancel: `op cancel` takes the ID of any operation, which `op list` shows. `flush` also cancels what \
+         Patroni's tools have scheduled.",
+    ),
+    (
+        &["recover", "restore", "clone"],
+        "To get data back: `recover` copies tables or a database, and replaces nothing. `restore` takes the whole cluster \
+         back in time. `clone` prepares a second cluster with the earlier data.",
     ),
 ];
 
@@ -110,8 +123,11 @@ pub(crate) fn help_template(root: &clap::Command) -> String {
     text + &format!("\n{header}Options:{header:#}\n{{options}}{{after-help}}")
 }
 
-/// Adds to the help of a command when to use its neighbours.
+/// Adds to the help of a command when to use its neighbours, or hides it and names its replacement.
 pub(crate) fn with_neighbours(command: clap::Command) -> clap::Command {
+    if let Some((_, replacement)) = REPLACED.iter().find(|(name, _)| *name == command.get_name()) {
+        return command.hide(true).before_help(format!("The usual command for this is `pgherdctl {replacement}`."));
+    }
     let Some((_, text)) = NEIGHBOURS.iter().find(|(names, _)| names.contains(&command.get_name())) else {
         return command;
     };
@@ -129,6 +145,7 @@ mod tests {
         let mut root = Cli::clap(Personality::Pgherdctl);
         let mut known: Vec<String> = root.get_subcommands().map(|command| command.get_name().to_owned()).collect();
         let mut listed: Vec<&str> = COMMAND_GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
+        listed.extend(REPLACED.map(|(name, _)| name));
         known.sort_unstable();
         listed.sort_unstable();
         assert_eq!(listed, known);
@@ -138,6 +155,29 @@ mod tests {
         assert!(commands.contains("\n  explain          Explain ") && commands.contains("[alias: why]"), "{commands}");
         assert!(commands.starts_with("In trouble?"), "{commands}");
         assert!(options.contains("--dcs-url") && options.contains("Exit codes:"), "{options}");
+    }
+
+    #[test]
+    fn replaced_spellings_are_hidden_and_keep_working() {
+        let read = |line: String| Cli::read(&Vec::from_iter(line.split(' ').map(Into::into)), Personality::Pgherdctl);
+        let help = |command: &str| read(format!("pgherdctl help {command}").trim().to_owned()).unwrap_err().to_string();
+        for (name, replacement) in REPLACED {
+            assert!(!help("").contains(&format!("\n  {name} ")) && help(name).contains(replacement), "{name}");
+            assert!(read(format!("pgherdctl {replacement}")).is_ok(), "{replacement}");
+        }
+        let hidden = [
+            ("backup", "cancel", "demo"),
+            ("upgrade", "--cancel", "demo"),
+            ("psql", "--username", "app"),
+            ("psql", "--dbname", "app"),
+            ("recover", "--dbname", "app --table orders --to 12:00"),
+        ];
+        for (command, word, rest) in hidden {
+            assert!(!help(command).contains(&format!("  {word}")), "{command} {word}");
+            assert!(read(format!("pgherdctl {command} {word} {rest}")).is_ok(), "{command} {word}");
+        }
+        let patronictl = Cli::clap(Personality::Patronictl);
+        assert!(patronictl.get_subcommands().all(|command| !command.is_hide_set()));
     }
 
     #[test]

@@ -55,6 +55,7 @@ pub enum BackupCommand {
     #[command(after_help = "Examples:\n  pgherdctl backup drill demo")]
     Drill(TaskArgs),
     /// Cancel the running backup or other repository task
+    #[command(hide = true)]
     Cancel(CancelArgs),
 }
 

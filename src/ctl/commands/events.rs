@@ -1,10 +1,15 @@
-//! `events`: prints what has happened in a cluster, one line per event.
+//! `events`: prints what has happened in a cluster, one line per event or as a report. `incident` is
+//! `events --report`.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
+use jiff::Zoned;
+
 use crate::args::cluster::ClusterArgs;
-use crate::args::features::Features;
+use crate::args::features::{Completion, Features};
 use crate::events::event_reader::EventReader;
+use crate::events::report;
 use crate::output::pager;
 use crate::plan::past_time;
 use crate::{Context, CtlError, Exit};
@@ -18,11 +23,14 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug, clap::Args)]
 #[command(add = Features::SHOW.pgherdctl_only(), after_help = "\
 The agents of pgherd record events, also while the DCS does not answer. For members that run Patroni, only new timelines \
-are known, and with --follow the changes in the DCS.
+are known, and with --follow the changes in the DCS. A report has PostgreSQL's messages about the server, but no \
+statements or passwords. Check it before you publish it: it contains names, addresses and paths.
 Examples:
   pgherdctl events                          the last hour
   pgherdctl events demo --since 03:00       since 3 o'clock
-  pgherdctl events --follow -f json | jq .  one JSON document per line, as it happens")]
+  pgherdctl events --follow -f json | jq .  one JSON document per line, as it happens
+  pgherdctl events --report --since 03:00 --until 03:30
+  pgherdctl events --html report.html       the report as one page")]
 pub struct EventsArgs {
     #[command(flatten)]
     pub cluster: ClusterArgs,
@@ -35,18 +43,56 @@ pub struct EventsArgs {
     /// Wait for further events and print them
     #[arg(long)]
     pub follow: bool,
+    /// Add the log of PostgreSQL, and a summary
+    #[arg(long, conflicts_with = "follow")]
+    pub report: bool,
+    /// Write the report to this file, as one HTML page that only its owner can read
+    #[arg(long, value_name = "FILE", conflicts_with = "follow", add = Completion::Files)]
+    pub html: Option<PathBuf>,
+}
+
+/// Arguments of `incident`.
+#[derive(Clone, Debug, clap::Args)]
+#[command(add = Features::SHOW.pgherdctl_only(), after_help = "\
+Examples:
+  pgherdctl incident demo --since 03:00 --until 03:30")]
+pub struct IncidentArgs {
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
+    /// Start: how long ago (90s, 10min, 2h, 1d), or a time (03:12, 2026-01-31 03:12)
+    #[arg(long, value_name = "TIME", default_value = "2h")]
+    pub since: String,
+    /// End, in the same form
+    #[arg(long, value_name = "TIME", default_value = "now")]
+    pub until: String,
+    /// Write the report to this file, as one HTML page that only its owner can read
+    #[arg(long, value_name = "FILE", add = Completion::Files)]
+    pub html: Option<PathBuf>,
+}
+
+/// The value of an option as milliseconds since the epoch.
+fn time_ms(option: &str, text: &str, now: &Zoned) -> Result<i64, CtlError> {
+    let time = past_time::parse(text, now).map_err(|why| CtlError::usage(format!("{option}: {why}")))?;
+    Ok(time.as_millisecond())
+}
+
+/// Runs `incident`.
+pub(super) async fn incident(context: &Context<'_>, args: &IncidentArgs) -> Result<Exit, CtlError> {
+    let IncidentArgs { cluster, since, until, html } = args.clone();
+    run(context, &EventsArgs { cluster, since, until: Some(until), follow: false, report: true, html }).await
 }
 
 /// Runs `events`.
 pub(super) async fn run(context: &Context<'_>, args: &EventsArgs) -> Result<Exit, CtlError> {
     let name = context.cluster_name(args.cluster.given())?;
     let now = context.ui.now();
-    let parse = |option: &str, text: &str| {
-        let time = past_time::parse(text, &now).map_err(|why| CtlError::usage(format!("{option}: {why}")));
-        time.map(|time| time.as_millisecond())
-    };
-    let since = parse("--since", &args.since)?;
-    let until = args.until.as_ref().map(|text| parse("--until", text)).transpose()?.unwrap_or(i64::MAX);
+    let since = time_ms("--since", &args.since, &now)?;
+    let until = args.until.as_ref().map(|text| time_ms("--until", text, &now)).transpose()?;
+    if args.report || args.html.is_some() {
+        let span = (since, until.unwrap_or(now.timestamp().as_millisecond()));
+        return report::show(context, name, span, args.html.as_deref()).await;
+    }
+    let until = until.unwrap_or(i64::MAX);
     let mut reader = EventReader::new(context, name)?;
     let mut events = reader.read().await?;
     events.retain(|event| is_shown(event) && (since..=until).contains(&event.at_ms));

@@ -30,7 +30,7 @@ use pgherd_io::failure::chain;
 Examples:
   pgherdctl explain                  which member leads, or why there is no leader
   pgherdctl explain node3            the state of node3, the reason, and the next steps
-  pgherdctl explain demo failover    which member would take over from the leader of cluster demo
+  pgherdctl explain demo failover    which member would take over, after how long, and with what loss
   pgherdctl explain demo switchover  which members can be candidates of a switchover
   pgherdctl explain --at 03:12       who led at that time, and which rules decided it")]
 #[command(mut_args = ClusterArgs::with_name(|arg| arg.help("Cluster; optional if there is only one")))]
@@ -138,6 +138,9 @@ async fn answer(context: &Context<'_>, args: &ExplainArgs) -> Result<Exit, CtlEr
         && let Some((group, report)) = crate::gather::citus::own_group(context, &cluster).await
     {
         pgherd_answers::answers::citus::add_to(&mut explanation, report.as_ref(), group, survey.view.is_unlocked());
+    }
+    if question == Question::Failover && survey.view.leader_name().is_some() {
+        explanation.forecast = Some(crate::gather::forecast::of(context, &survey).await?);
     }
     if let Some(why) = why_no_stream(context, &survey, &question).await {
         explanation.reasons.insert(usize::from(explanation.commit_wait.is_some()), why);

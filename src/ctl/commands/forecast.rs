@@ -3,12 +3,8 @@
 use crate::args::cluster::ClusterArgs;
 use crate::args::features::Features;
 use crate::gather::survey::survey_with_etcd;
-use crate::gather::{self, server_health};
 use crate::output::pager;
-use crate::{Context, CtlError, Exit};
-use pgherd_answers::answers::citus::impact_of_failover;
-use pgherd_answers::answers::consumers::Consumers;
-use pgherd_answers::answers::forecast::forecast;
+use crate::{Context, CtlError, Exit, gather};
 use pgherd_answers::conditions::{Facts, Health};
 use pgherd_answers::render::answers;
 
@@ -28,15 +24,7 @@ pub struct ForecastArgs {
 pub(super) async fn run(context: &Context<'_>, args: &ForecastArgs) -> Result<Exit, CtlError> {
     let name = context.cluster_name(args.cluster.given())?;
     let survey = survey_with_etcd(context, name, context.default_group()).await?;
-    let mut forecast = forecast(&survey);
-    let reports = server_health::ask_for_consumers(context, &survey.view).await?;
-    if let (Some(consumers), Some(next)) = (Consumers::of(&survey.view, &reports), forecast.successors.first()) {
-        forecast.consumers = consumers.losses(next);
-    }
-    let members = survey.members();
-    forecast.sites.extend(pgherd_answers::answers::two_sites::loss(&members));
-    let group = gather::citus::own_group(context, name).await;
-    forecast.shards = group.map(|(group, report)| impact_of_failover(report.as_ref(), group));
+    let (forecast, members) = (gather::forecast::of(context, &survey).await?, survey.members());
     let health =
         Health::of(&Facts { survey: Some(&survey), ..Facts::of(&members, context.ui.timestamp().as_second()) });
     // The forecast itself begins with waiting commits, or with the lack of a leader.

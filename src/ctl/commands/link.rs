@@ -23,7 +23,7 @@ use ports::{LinkOperator, LinkedCluster};
 /// Subcommands of `link`.
 #[derive(Clone, Debug, clap::Subcommand)]
 #[command(after_help = "\
-The commands need a superuser of the cluster, as `query` finds it. After an interruption, repeat the command.
+The commands need a superuser of the cluster: that of a member's file, or PGUSER. After an interruption, repeat the command.
 Examples:
   pgherdctl link create demo shop --from postgresql://admin@old.example/shop
   pgherdctl link compare demo shop

@@ -19,7 +19,8 @@ use pgherd_answers::view::MembersView;
 Examples:
   pgherdctl list                 all clusters, or the configured one
   pgherdctl list demo --check    fail if a member has a problem
-  pgherdctl list -W              again every 2 seconds")]
+  pgherdctl list -W              again every 2 seconds
+  pgherdctl list --graph svg     who follows whom, as a picture")]
 pub struct ListArgs {
     /// Clusters; the configured scope by default
     #[arg(value_name = "CLUSTER_NAMES", add = Completion::Clusters)]
@@ -32,6 +33,12 @@ pub struct ListArgs {
     /// Show only the members of this site
     #[arg(long, value_name = "NAME", add = Completion::Sites)]
     pub site: Option<String>,
+    /// Show each member below the one that it follows
+    #[arg(long, add = PgherdctlOnly)]
+    pub tree: bool,
+    /// Draw who follows whom, in this language
+    #[arg(long, value_enum, value_name = "LANGUAGE", conflicts_with = "format", add = PgherdctlOnly)]
+    pub graph: Option<GraphFormat>,
     /// Print a timestamp first
     #[arg(short = 't', long)]
     pub timestamp: bool,
@@ -74,8 +81,8 @@ pub(super) async fn run(context: &Context<'_>, args: &ListArgs) -> Result<Exit, 
         is_extended: args.extended,
         site: args.site.as_deref(),
         has_timestamp: args.timestamp,
-        layout: members::MembersLayout { format: args.format, is_tree: false },
-        graph: None,
+        layout: members::MembersLayout { format: args.format, is_tree: args.tree || args.graph.is_some() },
+        graph: args.graph,
         watch: args.watch,
         recent_events: RecentEvents::default(),
         catch_up: CatchUpTimes::default(),

@@ -22,7 +22,6 @@ mod forecast;
 mod generate;
 mod group;
 pub(super) mod history;
-mod incident;
 mod invite;
 mod leave;
 mod link;
@@ -96,7 +95,7 @@ pub enum Command {
     /// Show when the cluster changed its timeline and its leader
     History(history::HistoryArgs),
     /// Report everything that has happened in a time span, with PostgreSQL's log
-    Incident(incident::IncidentArgs),
+    Incident(events::IncidentArgs),
     /// Print the command with which another host joins the cluster
     Invite(invite::InviteArgs),
     /// Stop a member and remove it from its cluster
@@ -273,6 +272,7 @@ impl Command {
             return GroupSubject::Operation(id);
         }
         if matches!(self, Self::Doctor(_) | Self::Explain(_) | Self::Forecast(_) | Self::Incident(_))
+            || matches!(self, Self::Events(args) if args.report || args.html.is_some())
             || matches!(self, Self::Backup(command) if !matches!(command, backup::BackupCommand::Create(_)))
         {
             return GroupSubject::State;
@@ -342,7 +342,7 @@ pub(super) async fn run(context: &Context<'_>, command: &Command) -> Result<Exit
         Command::Generate(args) => generate::run(context, args).await,
         Command::Group(args) => group::run(context, args).await,
         Command::History(args) => history::run(context, args).await,
-        Command::Incident(args) => incident::run(context, args).await,
+        Command::Incident(args) => events::incident(context, args).await,
         Command::Invite(args) => invite::run(context, args).await,
         Command::Leave(args) => leave::run(context, args).await,
         Command::Link(args) => Box::pin(link::run(context, args)).await,

@@ -36,10 +36,10 @@ pub struct PsqlArgs {
     #[arg(short = 'm', long, value_name = "NAME", add = Completion::Member)]
     pub member: Option<String>,
     /// Database user
-    #[arg(short = 'U', long, value_name = "TEXT")]
+    #[arg(short = 'U', long = "user", alias = "username", value_name = "NAME")]
     pub username: Option<String>,
     /// Database
-    #[arg(short = 'd', long, value_name = "TEXT")]
+    #[arg(short = 'd', long = "database", alias = "dbname", value_name = "NAME")]
     pub dbname: Option<String>,
     /// Options of psql
     #[arg(last = true, value_name = "PSQL_OPTIONS")]
@@ -55,7 +55,10 @@ pub(super) async fn run(context: &Context<'_>, args: &PsqlArgs) -> Result<Exit, 
     let address = found.address.filter(|(host, _)| is_plain_host(host));
     let (host, port) = address.ok_or_else(|| targets::no_address(&found.name))?;
     let program = context.program("psql").or_else(|| find_program("psql"));
-    let program = program.ok_or_else(|| CtlError::new("psql is not installed").next("install it, or use `query`"))?;
+    let program = program.ok_or_else(|| {
+        CtlError::new("psql is not installed")
+            .next("install it; `pgherdctl query -c STATEMENT` runs one statement without it")
+    })?;
     let login = member_login(context, args.username.as_deref())?;
     let mut environment = login.unwrap_or_else(|| context.postgres_environment());
     // In a file for this address, the password does not follow `\connect` to another server.

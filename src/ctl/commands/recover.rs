@@ -25,7 +25,7 @@ not copied, and named. The copies keep their owners and permissions, but only su
 is copied into a new one.
 Examples:
   pgherdctl recover demo --table public.orders --to \"12:00\"
-  pgherdctl recover demo --schema shop --dbname app --to-name before-upgrade --into old_shop
+  pgherdctl recover demo --database app --schema shop --to-name before-upgrade --into old_shop
   pgherdctl recover demo --database app --to \"12:00\"")]
 pub struct RecoverArgs {
     #[command(flatten)]
@@ -36,16 +36,16 @@ pub struct RecoverArgs {
     /// Copy all tables of this schema
     #[arg(long, value_name = "SCHEMA")]
     pub schema: Option<String>,
-    /// Copy this whole database
-    #[arg(long, value_name = "DATABASE", conflicts_with_all = ["tables", "schema", "dbname"])]
+    /// Copy this whole database; with --table or --schema, the database that has them, if the cluster has several
+    #[arg(long, value_name = "DATABASE", conflicts_with = "dbname")]
     pub database: Option<String>,
-    /// Database of the tables, if the cluster has several
-    #[arg(long, value_name = "DATABASE")]
+    /// The same as --database with --table or --schema
+    #[arg(long, hide = true, value_name = "DATABASE")]
     pub dbname: Option<String>,
     /// Restore target.
     #[command(flatten)]
     pub target: TargetArgs,
-    /// New schema for the tables, `recovered` by default; with --database, the new database, DATABASE_recovered by
+    /// New schema for the tables, `recovered` by default; for a whole database, the new database, DATABASE_recovered by
     /// default
     #[arg(long, value_name = "NAME")]
     pub into: Option<String>,
@@ -59,13 +59,13 @@ pub struct RecoverArgs {
 
 impl RecoverArgs {
     fn selection(&self) -> TableSelection {
-        let Self { tables, schema, dbname, into, into_database, .. } = self.clone();
+        let Self { tables, schema, database, dbname, into, into_database, .. } = self.clone();
         let usual = TableSelection { into: "recovered".to_owned(), ..TableSelection::default() };
-        let Some(name) = &self.database else {
+        let Some(name) = self.database.as_ref().filter(|_| tables.is_empty() && schema.is_none()) else {
             return TableSelection {
                 tables,
                 schema,
-                dbname,
+                dbname: database.or(dbname),
                 into: into.unwrap_or(usual.into),
                 into_database,
                 whole: false,

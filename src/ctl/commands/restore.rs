@@ -33,8 +33,6 @@ The leader restores the backup and replays WAL in a separate directory while the
 fails, nothing has changed. Then the leader restarts PostgreSQL with the restored data, and the replicas are cloned \
 again. Later commits are lost, but the old data directory is kept, and the output shows the command that undoes the \
 restore. A running backup is cancelled. In a Citus cluster, all groups return to their last common point.
-
-To read earlier data without changing the running cluster, use `clone`.
 Examples:
   pgherdctl restore demo --to \"2026-01-31 03:10\"
   pgherdctl restore demo --to-name before-upgrade --confirm demo")]

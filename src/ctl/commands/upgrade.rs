@@ -93,7 +93,7 @@ pub struct UpgradeArgs {
     #[command(flatten)]
     pub poolers: PoolerArgs,
     /// Cancel the running rehearsal or upgrade, except while the server is stopped for it
-    #[arg(long, conflicts_with_all = ["to", "rehearse", "drop_extensions", "drop_slots", "confirm"])]
+    #[arg(long, hide = true, conflicts_with_all = ["to", "rehearse", "drop_extensions", "drop_slots", "confirm"])]
     pub cancel: bool,
 }
 

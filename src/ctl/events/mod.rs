@@ -3,3 +3,4 @@
 pub(super) mod event_reader;
 pub(super) mod member_events;
 pub(super) mod recent_events;
+pub(super) mod report;

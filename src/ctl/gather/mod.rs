@@ -9,6 +9,7 @@ pub(super) mod backups;
 pub(super) mod citus;
 pub(super) mod database_logins;
 pub(super) mod facts;
+pub(super) mod forecast;
 pub(super) mod lag_times;
 pub(super) mod last_contact;
 mod last_seen;

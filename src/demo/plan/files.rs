@@ -140,7 +140,7 @@ fn ctl_file(workspace: &Workspace, plan: &DemoPlan) -> String {
         "# For pgherdctl -c THIS_FILE\nscope: {SCOPE}\n\
          etcd3:\n  host: 127.0.0.1:{port}\n  username: {OPERATOR}\n  password: \"{password}\"\n\
          ctl:\n  authentication:\n    username: {OPERATOR}\n    password: \"{password}\"\n\
-         \x20 # For: pgherdctl query -U postgres\n  passfile: {passfile}\n"
+         \x20 # For: pgherdctl psql -U postgres\n  passfile: {passfile}\n"
     )
 }
 

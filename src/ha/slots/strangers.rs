@@ -126,7 +126,7 @@ fn review_unknown(cx: &mut Context<'_>, view: &ClusterView, slot: &SlotState, be
             let (scope, me) = (shell_quote(&cx.seen.node.scope), shell_quote(cx.me()));
             cx.warn(format!(
                 "Replication slot '{name}' of a subscription's initial copy keeps WAL, and nobody has used it for \
-                 {seconds} s. The agent never drops it. If the copy is over: `pgherdctl query {scope} -m {me} -c {query}`"
+                 {seconds} s. The agent never drops it. If the copy is over: `pgherdctl psql {scope} -m {me} -- -c {query}`"
             ));
         }
         return false;

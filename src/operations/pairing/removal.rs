@@ -129,7 +129,7 @@ impl<P: PairingPorts> Procedure for SiteRemoval<'_, P> {
             Ok(SiteRemains::Slot) => {
                 let drop = format!("SELECT pg_catalog.pg_drop_replication_slot('{slot}')");
                 Shortfall::partly(format!("site {name} is removed, but slot {slot} still keeps WAL for it"))
-                    .next(format!("when no server uses it any more: pgherdctl query {cluster} -c \"{drop}\""))
+                    .next(format!("when no server uses it any more: pgherdctl psql {cluster} -- -c \"{drop}\""))
             }
             Ok(SiteRemains::Unconfirmed) | Err(_) => {
                 Shortfall::unknown(format!("the leader has not confirmed the removal of site {name}"))

@@ -271,12 +271,12 @@ async fn failed_work_is_named_and_the_way_back_needs_no_server(cluster: &mut Clu
     let repeat = "REINDEX INDEX CONCURRENTLY public.first";
     assert_says(&run(cluster, upgrade), 9, &["index public.first may give wrong answers", repeat, "are rebuilt: 1"]);
     assert_eq!(value_in(cluster, leader, "postgres", "SELECT count(*) FROM pg_index WHERE NOT indisvalid").await, "0");
-    let advice = format!("pgherdctl query e2e -d postgres -c '{repeat}'");
+    let advice = format!("pgherdctl psql e2e -d postgres -- -c '{repeat}'");
     assert_says(&run(cluster, &["list", "e2e"]), 0, &["rebuilt: public.first in postgres.", &advice]);
     assert_says(&run(cluster, &["list", "e2e", "--check"]), 1, &[]);
     assert!(run(cluster, &["doctor", "e2e", "-f", "json"]).1.contains(&advice));
     cluster.sql(leader, "DELETE FROM names WHERE t = 'A'").await.unwrap();
-    let mut query = cluster.ctl_command(&["query", "e2e", "-d", "postgres", "-c", repeat]);
+    let mut query = cluster.ctl_command(&["psql", "e2e", "-d", "postgres", "--", "-c", repeat]);
     assert!(query.env("PGUSER", "postgres").env("PGPASSWORD", PASSWORD).output().unwrap().status.success());
     cluster.until("no warning", LONG, async || !run(cluster, &["list", "e2e"]).1.contains("wrong answers")).await;
 
