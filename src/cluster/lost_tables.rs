@@ -85,7 +85,10 @@ impl TableSelection {
         for (place, free, needed) in leader.into_iter().chain(replica) {
             let needed = needed.saturating_add(RESERVE);
             if free < needed {
-                return Err(format!("the tables need {} MB {place}, and {} MB are free", needed >> 20, free >> 20));
+                let [needed, free, reserve] = [needed, free, RESERVE].map(|bytes| bytes >> 20);
+                return Err(format!(
+                    "the tables and a reserve of {reserve} MB need {needed} MB {place}, and {free} MB are free"
+                ));
             }
         }
         Ok(())
@@ -167,11 +170,11 @@ mod tests {
         assert_eq!(TableSelection::default().check_room(2 * GB, None), Ok(()));
         assert_eq!(
             with(4 * GB).check_room(2 * GB, Some(4 * GB)).unwrap_err(),
-            "the tables need 5120 MB beside the restored copy, and 4096 MB are free"
+            "the tables and a reserve of 1024 MB need 5120 MB beside the restored copy, and 4096 MB are free"
         );
         assert_eq!(
             with(3 * GB).check_room(2 * GB, Some(5 * GB)).unwrap_err(),
-            "the tables need 4096 MB on n2, and 3072 MB are free"
+            "the tables and a reserve of 1024 MB need 4096 MB on n2, and 3072 MB are free"
         );
     }
 

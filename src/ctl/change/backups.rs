@@ -64,7 +64,8 @@ pub(crate) async fn ask_for_plan<Plan: DeserializeOwned>(
             break;
         }
     }
-    let cannot = |why: String| CtlError::new(format!("cluster {} cannot be restored so", session.cluster)).because(why);
+    let cannot =
+        |why: String| CtlError::new(format!("the backups of {} cannot be used for that", session.cluster)).because(why);
     let answer = match outcome {
         RequestOutcome::Answered(answer) => answer,
         RequestOutcome::NotSent(why) | RequestOutcome::Unknown(why) => {
@@ -77,6 +78,6 @@ pub(crate) async fn ask_for_plan<Plan: DeserializeOwned>(
             let next = next_step(&answer).unwrap_or_default();
             Err(cannot(answer.text).with_exit(Exit::Denied).next(next))
         }
-        _ => Err(cannot(answer.text).next("nothing was done; `backup list` shows what can be restored")),
+        _ => Err(cannot(answer.text).next("nothing was changed; `backup list` shows the times that the backups cover")),
     }
 }

@@ -74,6 +74,9 @@ fn report(session: &ClusterSession<'_>, recovered: &RecoveredTables, is_beside: 
         |tables: &[&RecoveredTable]| -> Vec<String> { tables.iter().flat_map(|it| it.statements.clone()).collect() };
     advise(session, if gone.len() == 1 { "To put it back" } else { "To put them back" }, &statements(&gone))?;
     advise(session, "To add the rows that the remaining tables lack", &statements(&present))?;
+    if !statements(&present).is_empty() {
+        session.message("That does not undo an UPDATE: set the changed columns from the copy yourself.")?;
+    }
     if !recovered.definitions.is_empty() {
         session.message("Then, to create what was not copied, as far as what it refers to exists:")?;
         let definitions = recovered.definitions.iter().map(String::as_str);

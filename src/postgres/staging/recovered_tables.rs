@@ -13,7 +13,7 @@ use pgherd_cluster::backup::RestorePhase;
 use pgherd_cluster::lost_tables::{RecoveredTables, TableSelection};
 
 use super::isolated_server::IsolatedServer;
-use super::staged_copy::{RestoreRequest, copy_files, discard, free_bytes, while_there_is_room};
+use super::staged_copy::{RestoreRequest, copy_files, discard, early_drop, free_bytes, while_there_is_room};
 use crate::PgError;
 use crate::client::connection::{CONNECT_LIMIT, PgSession, describe};
 use crate::installation::Installation;
@@ -115,7 +115,9 @@ pub async fn check(installation: &Installation, mut selection: TableSelection) -
         }
         (None, []) => "postgres".to_owned(),
         (None, [one]) => (*one).clone(),
-        (None, _) => return Err(refused(format!("name the database of the tables: {}", databases.join(", ")))),
+        (None, _) => {
+            return Err(refused(format!("name the database of the tables with --database: {}", databases.join(", "))));
+        }
     };
     selection.dbname = Some(dbname.clone());
     if let Some(name) = &selection.into_database {
@@ -129,7 +131,7 @@ pub async fn check(installation: &Installation, mut selection: TableSelection) -
     if row.get(0) {
         let schema = &selection.into;
         return Err(refused(format!(
-            "database {dbname} has a schema {schema} already; drop it, or choose another name"
+            "database {dbname} has a schema {schema} already; drop it, or name another one with --into"
         )));
     }
     if let Some(publication) = row.get::<_, Option<String>>(1) {
@@ -168,9 +170,10 @@ pub async fn copy(
     discard(installation).await?;
     let work = async |cancel: &CancellationToken| {
         let server = copy_files(installation, wanted, &report, cancel).await?;
-        let copy_back = async |_: PgSession| {
+        let copy_back = async |session: PgSession| {
             report(RestorePhase::Checking);
             let dbname = selection.dbname.as_deref().unwrap_or_default();
+            early_drop::check(&session, &wanted.target, Some(dbname)).await?;
             let copy = server.connect(Some(dbname)).await.map_err(|error| refused(error.message()))?;
             copy.batch_execute(SESSION).await.map_err(failed)?;
             user_code::disable(&copy).await?;

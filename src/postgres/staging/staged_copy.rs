@@ -33,6 +33,7 @@ use crate::processes::programs::Program;
 use crate::wal::skipped_timelines::reserve_timelines;
 use crate::{PgError, blocking, conf};
 
+pub(crate) mod early_drop;
 mod request;
 mod tablespaces;
 
@@ -122,6 +123,7 @@ async fn restore_all(
         return check(&server, installation, report, cancel).await;
     }
     let adapt = async |session: PgSession| {
+        early_drop::check(&session, &wanted.target, None).await?;
         subscriptions::disable(&session, SlotOwner::ThisCluster).await?;
         if let Some(part) = &wanted.part {
             detach_part(&server.params(None), part).await?;

@@ -65,7 +65,10 @@ async fn dropped_tables_come_back_while_the_cluster_runs() {
     cluster.sql(0, "DROP TABLE orders CASCADE; DROP TABLE events; INSERT INTO customers VALUES (101)").await.unwrap();
 
     let said = refusal(&cluster, &["--table", "public.order", "--dbname", "postgres"]);
-    assert!(said.contains("there was no table public.order at that time; there were public.orders"), "{said}");
+    assert!(
+        said.contains("no table public.order in database ") && said.contains("; there were public.orders"),
+        "{said}"
+    );
 
     let tables = ["--table", "orders", "--table", "public.events", "--dbname", "postgres"];
     let (out, err) = cluster.run_ctl_with_stderr(&[&["recover", "e2e", "--to-name", "before"], &tables[..]].concat());
@@ -246,4 +249,30 @@ async fn types_and_databases_come_back(cluster: &Cluster, count: u32) {
                  (SELECT tableowner FROM pg_tables WHERE tablename = 'moods'), shobj_description(oid, 'pg_database')) \
                  FROM pg_database WHERE datname = current_database()";
     assert_eq!(in_database(cluster, "My shop", facts).await, "50 keeper de keeper");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_time_whose_next_commit_drops_a_database_is_refused() {
+    let mut cluster = Cluster::new(Store::Embedded, &[AgentKind::Pgherd], json!({"loop_wait": 1}));
+    cluster.make_dir("repository");
+    let backup = json!({"engine": "pgbackrest", "repository": cluster.path("repository")});
+    cluster.reconfigure(0, |config| config["backup"] = backup);
+    cluster.start(0);
+    cluster.until("the first backup", LONG, async || backups(&cluster, 0).await.len() == 1).await;
+    // A target must be a second after the end of the backup.
+    cluster.sql(0, "SELECT pg_sleep(2)").await.unwrap();
+    cluster.sql(0, "CREATE DATABASE shop").await.unwrap();
+    value_in(&cluster, 0, "shop", "CREATE TABLE t AS SELECT 7; TABLE t").await;
+    let earlier = value(&cluster, "SELECT clock_timestamp()").await;
+    cluster.sql(0, "CREATE TABLE last ()").await.unwrap();
+    let quiet = value(&cluster, "SELECT clock_timestamp()").await;
+    cluster.sql(0, "DROP DATABASE shop").await.unwrap();
+    for command in [["recover", "e2e", "--database", "shop"], ["restore", "e2e", "--confirm", "e2e"]] {
+        let output = cluster.ctl(&[&command[..], &["--to", &quiet]].concat());
+        let said = stderr(&output);
+        assert!(!output.status.success() && said.contains("the drop of database shop"), "{said}");
+        assert!(said.contains("before the last commit, which was at 20"), "{said}");
+    }
+    cluster.run_ctl(&["recover", "e2e", "--database", "shop", "--to", &earlier]);
+    assert_eq!(value_in(&cluster, 0, "shop_recovered", "TABLE t").await, "7");
 }

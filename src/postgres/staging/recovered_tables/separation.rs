@@ -201,9 +201,11 @@ pub(super) async fn separate(
 
 /// The OIDs of the tables in the copy.
 async fn selected(session: &PgSession, selection: &TableSelection) -> Result<Vec<u32>, PgError> {
+    let place = format!("in database {} at that time", selection.dbname.as_deref().unwrap_or_default());
+    let elsewhere = "; --database names another database";
     if let Some(schema) = &selection.schema {
         let rows = session.query(TABLES_OF_SCHEMA, &[schema]).await.map_err(failed)?;
-        let none = || refused(format!("schema {schema} had no tables at that time"));
+        let none = || refused(format!("schema {schema} had no tables {place}{elsewhere}"));
         return (!rows.is_empty()).then(|| rows.iter().map(|row| row.get(0)).collect()).ok_or_else(none);
     }
     let mut found = Vec::new();
@@ -211,8 +213,8 @@ async fn selected(session: &PgSession, selection: &TableSelection) -> Result<Vec
         let Some(oid) = resolve(session, name).await? else {
             let last = name.rsplit('.').next().unwrap_or_default().trim_matches('"').to_lowercase();
             let similar = texts(&session.query(SIMILAR, &[&last]).await.map_err(failed)?).join(", ");
-            let hint = if similar.is_empty() { String::new() } else { format!("; there were {similar}") };
-            return Err(refused(format!("there was no table {name} at that time{hint}")));
+            let hint = if similar.is_empty() { elsewhere.to_owned() } else { format!("; there were {similar}") };
+            return Err(refused(format!("there was no table {name} {place}{hint}")));
         };
         let row = session.query_one(TABLE, &[&oid]).await.map_err(failed)?;
         if !["r", "p"].contains(&row.get::<_, &str>(0)) || row.get(1) {
