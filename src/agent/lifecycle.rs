@@ -347,6 +347,7 @@ fn start_node(
     let leader_port = AbortOnDropHandle::new(spawn::task_on(&ports.helpers, leader_port));
     let node = AgentNode {
         fleet: FleetChecks::new(files, server, &gateway),
+        conditions: LastConditions::new(ServerHealthReader::new(server, &shared, &passwords), &gateway),
         citus,
         gateway,
         rotation,
@@ -364,7 +365,6 @@ fn start_node(
         server_health: ServerHealthReader::new(server, &shared, &passwords),
         shared_load: SharedLoad::default(),
         forecast: LastForecast::default(),
-        conditions: LastConditions::new(ServerHealthReader::new(server, &shared, &passwords)),
     };
     (Arc::new(node), [work, following, prewarm, declared, leader_port].into_iter().chain(among_groups).collect())
 }

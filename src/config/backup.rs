@@ -34,6 +34,7 @@ pub const VIA_TIMELINE: &str = "via_timeline";
 pub const PRESENCE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The file in a repository with the time, in seconds since the epoch, and the name of a member that ran then.
+/// Its second line, which earlier agents do not write, is the name of the agents' superuser.
 pub fn presence_file(repository: &str, stanza: &str) -> String {
     format!("{repository}/backup/{stanza}/pgherd.running")
 }

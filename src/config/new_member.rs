@@ -164,11 +164,16 @@ pub struct Inheritance {
     pub slots: Vec<String>,
 }
 
-/// Lets the cluster continue such a server: its users log in as before, its limits and its slots stay.
-pub fn inherit(document: &mut Map<String, Value>, old: &Inheritance) {
+/// Lets the agents log in with [`OWN_ROLES`].
+pub fn use_own_roles(document: &mut Map<String, Value>) {
     for (password, role) in OWN_ROLES {
         map_at(document, &["postgresql", "authentication", password]).insert("username".to_owned(), role.into());
     }
+}
+
+/// Lets the cluster continue such a server: its users log in as before, its limits and its slots stay.
+pub fn inherit(document: &mut Map<String, Value>, old: &Inheritance) {
+    use_own_roles(document);
     let roles = OWN_ROLES.map(|(_, role)| role);
     let ours = ["all", "replication"].into_iter().flat_map(|database| {
         let roles = if database == "all" { roles.join(",") } else { roles[1].to_owned() };

@@ -13,7 +13,7 @@ use pgherd_cluster::citus::COORDINATOR;
 use pgherd_cluster::printable;
 use pgherd_config::backup::{presence_file, shell_quote};
 use pgherd_config::citus::stanza_of;
-use pgherd_config::new_member::add_backups;
+use pgherd_config::new_member::{OWN_ROLES, add_backups};
 use pgherd_config::repository::Repository;
 use pgherd_io::clock::{Clock as _, SystemClock};
 use pgherd_io::distribution::Software;
@@ -176,11 +176,17 @@ impl<'a> Backups<'a> {
                     "{cluster} still runs on {}, and a second cluster would spoil its backups. Run there: `pgherdctl \
                      invite` to add this host, `pgherdctl explain` if it does not work, or `pgherd reset --force` to \
                      give it up. For a copy with another name, see: pgherdctl clone --help",
-                    printable::line(member.trim())
+                    printable::line(member.lines().next().unwrap_or_default())
                 )));
             }
         }
         Ok(())
+    }
+
+    /// Whether the agents had roles of their own, because `init` had taken over an existing server.
+    pub(super) async fn has_own_roles(&self, writer: &Writer) -> Result<bool, Failure> {
+        let shown = read_file(self.repository, &presence_file("", self.cluster), writer).await?;
+        Ok(shown.is_some_and(|text| text.lines().nth(1) == Some(OWN_ROLES[0].1)))
     }
 
     /// Refuses a stanza of another server than that with `system_id`.

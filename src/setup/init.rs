@@ -16,7 +16,9 @@ use pgherd_config::backup::{ACCEPT_LOSS, BACKUP_METHOD, shell_quote};
 use pgherd_config::citus::new_member::make_coordinator;
 use pgherd_config::citus::stanza_of;
 use pgherd_config::generate::{allow_usual_locks, map_at, protect_consumers};
-use pgherd_config::new_member::{ARBITER_SETTINGS, ETCD_SETTINGS, PASSWORDS, inherit, new_member, replace_dcs};
+use pgherd_config::new_member::{
+    ARBITER_SETTINGS, ETCD_SETTINGS, PASSWORDS, inherit, new_member, replace_dcs, use_own_roles,
+};
 use pgherd_dcs::update_operations;
 use pgherd_etcd as etcd;
 use pgherd_io::clock::{Clock as _, SystemClock};
@@ -76,6 +78,7 @@ pub async fn init(args: &InitArgs) -> Result<(), Failure> {
         } else if args.restore {
             let end = if args.accept_loss { "the first gap in their archive" } else { "the end of their archive" };
             say(&format!("\nThe data are those of the backups, up to {end}."));
+            say("The dynamic configuration is that of the last backup: repeat later changes, such as rules in pg_hba");
             say(&format!("Applications keep their passwords, and need the new {}", places.ca().display()));
             if local.citus.is_some() {
                 citus::warn_of_loss(&places, &local);
@@ -272,11 +275,14 @@ pub(super) async fn write(
     if has_groups {
         citus::check_installed(&programs, None)?;
     }
-    match &backups {
-        Some(backups) if args.restore => backups.check_abandoned(writer).await?,
-        Some(backups) => backups.check_owner(peers::system_id(&data_dir))?,
-        None => {}
-    }
+    let has_own_roles = match &backups {
+        Some(backups) if args.restore => {
+            backups.check_abandoned(writer).await?;
+            backups.has_own_roles(writer).await?
+        }
+        Some(backups) => backups.check_owner(peers::system_id(&data_dir)).map(|()| false)?,
+        None => false,
+    };
     introduce(&host, dcs.is_none(), programs.major, &data_dir);
     server.iter().try_for_each(|server| server.confirm(args.yes))?;
     unused.iter().try_for_each(|server| server.give_way(writer))?;
@@ -304,7 +310,7 @@ pub(super) async fn write(
     let is_new = server.is_none();
     match server {
         Some(server) => inherit(&mut document, &server.take_over(&places.config.join(secrets))?),
-        None => adapt_new_server(&mut document, args),
+        None => adapt_new_server(&mut document, args, has_own_roles),
     }
     // Under `--dir`, the host has other work. Restored data bring their own settings.
     if is_new && !args.restore && places.dir.is_none() && places.members().is_empty() {
@@ -368,7 +374,11 @@ impl<'a> FirstMember<'a> {
 }
 
 /// Applies the options that concern a server that the agent creates.
-fn adapt_new_server(document: &mut Map<String, Value>, args: &InitArgs) {
+fn adapt_new_server(document: &mut Map<String, Value>, args: &InitArgs, has_own_roles: bool) {
+    // The restored access rules admit only these roles, and `postgres` belongs to the operator.
+    if has_own_roles {
+        use_own_roles(document);
+    }
     if args.host.dir.is_some() {
         // The agent is not the user postgres here, so it needs its password also at the socket.
         let rules =

@@ -28,7 +28,8 @@ impl Backups {
             {
                 continue;
             }
-            let (began, line) = (Instant::now(), self.shared.read(|state| format!("{} {}\n", now(), state.node.name)));
+            let (began, superuser) = (Instant::now(), config.superuser.username.as_deref().unwrap_or_default());
+            let line = self.shared.read(|state| format!("{} {}\n{superuser}\n", now(), state.node.name));
             match stop.run_until_cancelled(write(repository, &backup.stanza, mark.as_deref(), line)).await {
                 // The worker reports a repository that cannot be used.
                 Some(Err(why)) => debug!("the repository does not show that this member runs: {why}"),

@@ -1,5 +1,6 @@
 //! The conditions of the cluster for `GET /metrics`: the diagnosis of `pgherdctl`, from the last snapshot of the DCS
-//! and from the member's own server. The agent computes them only when a client requests the metrics.
+//! and from the member's own server and the cluster's own etcd. The agent computes them only when a client requests
+//! the metrics.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,6 +10,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
+use super::gateway::Gateway;
 use super::server_health::ServerHealthReader;
 use pgherd_answers::conditions::{Condition, Facts, Health, SETTLING};
 use pgherd_answers::documents::Severity;
@@ -16,20 +18,30 @@ use pgherd_answers::render::answers::severity_word;
 use pgherd_answers::view::{MembersView, ServerReport, ServerReports};
 use pgherd_api::rest_backend::RaisedCondition;
 use pgherd_cluster::MemberName;
+use pgherd_cluster::etcd_state::EtcdState;
 use pgherd_io::clock::{Clock, SystemClock};
 use pgherd_io::spawn;
 
 /// These requests need no password, so they share an answer for this time.
 const MAX_AGE: Duration = Duration::from_secs(1);
-/// The server is asked at most so often, beside the request, which uses the last answer.
+/// The server and etcd are asked at most so often, beside the request, which uses the last answer.
 const SERVER_PERIOD: Duration = Duration::from_secs(30);
 
 /// What one request leaves for the next.
 pub(crate) struct LastConditions {
     /// `GET /server_health` has another reader, so that monitoring never makes a command wait.
     reader: Arc<ServerHealthReader>,
+    gateway: Arc<Gateway>,
     state: Mutex<State>,
-    own_server: Arc<Mutex<ServerReports>>,
+    answers: Arc<Mutex<Answers>>,
+}
+
+/// The result of the last reading.
+#[derive(Default)]
+struct Answers {
+    own_server: ServerReports,
+    /// An arbiter has no agent, so only the members can report that its etcd server is down.
+    etcd: Option<EtcdState>,
 }
 
 #[derive(Default)]
@@ -42,8 +54,13 @@ struct State {
 }
 
 impl LastConditions {
-    pub(crate) fn new(reader: ServerHealthReader) -> Self {
-        Self { reader: Arc::new(reader), state: Mutex::default(), own_server: Arc::default() }
+    pub(crate) fn new(reader: ServerHealthReader, gateway: &Arc<Gateway>) -> Self {
+        Self {
+            reader: Arc::new(reader),
+            gateway: Arc::clone(gateway),
+            state: Mutex::default(),
+            answers: Arc::default(),
+        }
     }
 
     /// The conditions to publish. `view` makes the view of the last snapshot.
@@ -55,13 +72,15 @@ impl LastConditions {
     ) -> Vec<RaisedCondition> {
         let (mut state, now) = (self.state.lock(), Instant::now());
         if state.reading.as_ref().is_none_or(|(began, _)| now - *began >= SERVER_PERIOD) {
-            let reading = spawn::task(read(me, Arc::clone(&self.reader), Arc::clone(&self.own_server)));
+            let (reader, gateway) = (Arc::clone(&self.reader), Arc::clone(&self.gateway));
+            let reading = spawn::task(read(me, reader, gateway, Arc::clone(&self.answers)));
             state.reading = Some((now, AbortOnDropHandle::new(reading)));
         }
         if state.derived_at.is_none_or(|at| now - at >= MAX_AGE) {
-            let (view, servers) = (view(), self.own_server.lock());
+            let (mut view, answers) = (view(), self.answers.lock());
+            view.etcd = answers.etcd.clone().filter(|etcd| etcd.has_majority);
             let health = Health::of(&Facts {
-                servers: Some(&servers),
+                servers: Some(&answers.own_server),
                 dcs_refusal,
                 ..Facts::of(&view, SystemClock.now_ms() / 1000)
             });
@@ -82,7 +101,15 @@ impl LastConditions {
     }
 }
 
-async fn read(me: MemberName, server: Arc<ServerHealthReader>, reports: Arc<Mutex<ServerReports>>) {
-    let health = timeout(SERVER_PERIOD / 2, server.read()).await.unwrap_or_else(|late| Err(late.to_string()));
-    *reports.lock() = [(me, health.map(|health| ServerReport { health, ahead_ms: (0, 0) }))].into();
+async fn read(me: MemberName, server: Arc<ServerHealthReader>, gateway: Arc<Gateway>, answers: Arc<Mutex<Answers>>) {
+    let own_server = async {
+        let health = timeout(SERVER_PERIOD / 2, server.read()).await.unwrap_or_else(|late| Err(late.to_string()));
+        answers.lock().own_server = [(me, health.map(|health| ServerReport { health, ahead_ms: (0, 0) }))].into();
+    };
+    let etcd = async {
+        let state = async { gateway.own_etcd().await.ok()??.state().await.ok() };
+        let state = timeout(SERVER_PERIOD / 2, state).await.ok().flatten();
+        answers.lock().etcd = state;
+    };
+    tokio::join!(own_server, etcd);
 }

@@ -12,7 +12,7 @@ use pgherd_dcs::StoreHealth;
 
 kinds! {
     /// A server of the cluster's own etcd does not work, or is lacking.
-    ETCD_DEGRADED = Kind::fault("dcs").may_pass().metric(false).explains(&[DCS_SERVERS_SILENT]);
+    ETCD_DEGRADED = Kind::fault("dcs").may_pass().explains(&[DCS_SERVERS_SILENT]);
     /// Servers of the DCS do not work. It is critical if the DCS cannot lose another one.
     DCS_SERVERS_SILENT = Kind::risk("quorum");
     /// The DCS has too few servers to survive the loss of one.

@@ -80,7 +80,8 @@ fn an_agent_has_the_facts_for_each_metric() {
     let mut lacking = BTreeSet::from_iter(catalogue().filter(|kind| kind.has_metric).map(|kind| kind.code));
     for [.., changes] in rows() {
         with_facts(&changes, Groups::Plain, |facts, survey| {
-            let view = crate::view::members("demo", Groups::Plain, &survey.view, false);
+            let mut view = crate::view::members("demo", Groups::Plain, &survey.view, false);
+            view.etcd = facts.view.etcd.clone().filter(|etcd| etcd.has_majority);
             for own in facts.servers.unwrap().clone() {
                 let health = Health::of(&Facts { servers: Some(&[own].into()), ..Facts::of(&view, NOW) });
                 lacking.retain(|code| health.all().all(|condition| condition.kind.code != *code));

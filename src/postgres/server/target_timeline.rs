@@ -8,6 +8,7 @@
 //! A running standby looks for a later timeline whenever its stream ends, and follows one whose fork it has not passed.
 //! So the agent also looks from time to time, and restarts such a standby.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
@@ -132,9 +133,11 @@ fn continues(history: &[HistoryLine], (timeline, position): (Timeline, Lsn)) -> 
     history.iter().any(|line| line.timeline == timeline && line.switch >= position)
 }
 
-/// The control file lags behind the WAL that a standby has received and confirmed. Blocks.
+/// The control file lags behind the WAL that a standby has received and confirmed. `pg_rewind` may leave
+/// segments of the timeline that it has discarded, but not its history file. Blocks.
 fn highest_of_segments(wal_dir: &Path) -> Option<Timeline> {
-    fs::read_dir(wal_dir).ok()?.flatten().filter_map(|entry| segment_timeline(entry.file_name().to_str()?)).max()
+    let timelines = fs::read_dir(wal_dir).ok()?.flatten().filter_map(|it| segment_timeline(it.file_name().to_str()?));
+    BTreeSet::from_iter(timelines).into_iter().rfind(|timeline| wal_dir.join(timeline.history_file()).exists())
 }
 
 /// The timeline that PostgreSQL would choose, with its history: the last one before the first number without a file.

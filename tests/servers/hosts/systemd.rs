@@ -6,6 +6,7 @@ mod fleet;
 mod kinds;
 pub mod machines;
 pub mod reader;
+mod taken_over;
 mod tasks;
 
 use crate::hosts::lab::{self, Lab, name, text};
