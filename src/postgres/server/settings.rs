@@ -424,6 +424,8 @@ async fn pending(inner: &ServerInner, live: &[ServerParameter]) -> BTreeMap<Stri
         }
         let new_value = match wanted.get(&live.name).filter(|value| !live.is_same(&live.setting, value)) {
             Some(value) => value.clone(),
+            // PostgreSQL also reports an `ALTER SYSTEM` that the agent's command line would override again.
+            None if live.source == "command line" && wanted.contains_key(&live.name) => continue,
             None => match configured::value(&inner.installation, &live.name, &CancellationToken::new()).await {
                 // The parameter was removed from the files, and the resulting value is the present one.
                 Ok(Some(value)) if live.is_same(&live.setting, &value) => continue,
