@@ -484,6 +484,14 @@ groups:
       runbook: pgherdctl runbook replica-behind
       runbook_url: file:///usr/share/doc/pgherd/book/runbooks/replica-behind.html
   - alert: PgherdCondition
+    expr: max by (scope, group, member, severity) (pgherd_condition{code="ETCD_DEGRADED"})
+    for: 2m
+    labels: {code: ETCD_DEGRADED}
+    annotations:
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: A server of the cluster's own etcd does not work, or is lacking."
+      runbook: pgherdctl runbook dcs-down
+      runbook_url: file:///usr/share/doc/pgherd/book/runbooks/dcs-down.html
+  - alert: PgherdCondition
     expr: max by (scope, group, member, severity) (pgherd_condition{code="SITE_DISOWNED"})
     for: 30s
     labels: {code: SITE_DISOWNED}

@@ -149,7 +149,11 @@ impl EtcdState {
                 None => format!("for hosts that are off and will not return{place}: pgherdctl dcs recover {cluster}"),
             },
         };
-        let first = self.move_advice(cluster).unwrap_or_else(|| self.start_advice(&silent));
+        let mut first = self.move_advice(cluster).unwrap_or_else(|| self.start_advice(&silent));
+        let is_alone = self.voters().filter(|host| host.answers).all(|host| is_own(&host.name.as_str()));
+        if all > 2 && is_alone && self.fleet_file.is_none() {
+            first = format!("if the others run, this host is cut off: ask on one of them. Otherwise {first}");
+        }
         Some(EtcdProblem { text, next: vec![first, recover] })
     }
 
@@ -270,6 +274,8 @@ mod tests {
             let outage = state.outage("demo").unwrap();
             assert!(outage.text.ends_with(text) && outage.next.last().unwrap().ends_with(last_step), "{outage:?}");
         }
+        let is_cut_off = |seats| state(seats).outage("demo").unwrap().next[0].contains("this host is cut off");
+        assert_eq!(["Vvv", "VVvvv"].map(is_cut_off), [true, false]);
     }
 
     #[test]

@@ -495,7 +495,7 @@ impl<'a> Context<'a> {
             // `switchover NODE` is a common mistake if there is one cluster.
             let read = tokio::time::timeout(SUGGESTION_TIMEOUT, self.load(only, self.default_group())).await;
             if read.is_ok_and(|view| view.is_ok_and(|view| view.member(name).is_some())) {
-                return Some(format!("{name} is a member of cluster {only}, and the cluster's name comes first"));
+                return Some(format!("{name} is a member of cluster {only}, and this word must name a cluster"));
             }
         }
         match clusters.as_slice() {

@@ -206,6 +206,12 @@ impl CtlError {
         self
     }
 
+    /// Adds a further next step.
+    pub(crate) fn also(self, hint: &str) -> Self {
+        let hints = Vec::from_iter(self.hint.as_deref().into_iter().chain([hint])).join("; ");
+        self.next(hints)
+    }
+
     /// Adds the cluster or member that the error concerns.
     pub fn about(mut self, about: ErrorSubject) -> Self {
         self.about = Some(Box::new(about));

@@ -291,20 +291,26 @@ async fn run_as_pgherdctl(context: &mut Context<'_>, cli: &mut Cli) -> Result<Ex
         () = context.ui.wait_for_interrupt(), if is_change => Err(interrupt::error(&context.log)),
     };
     record::end(context, &result).await?;
-    match result {
-        Err(error) => Err(with_advice(context, error).await),
-        result => result,
-    }
+    let Err(error) = result else { return result };
+    let misplaced = invoked.misplaced_word().filter(|_| error.unknown_cluster().is_some() && invoked.cluster.is_some());
+    let error = with_advice(context, error).await;
+    Err(misplaced.into_iter().fold(error, CtlError::also))
 }
 
 /// Adds what takes further requests to find out: a similar cluster, or why the DCS does not answer.
 async fn with_advice(context: &Context<'_>, error: CtlError) -> CtlError {
+    if error.is_about_silent_dcs() && settings::is_example(&context.global, context.environment) {
+        return error
+            .also("this host has only the package's example, main.yml: name your cluster's file or login with -c");
+    }
     gather::own_etcd::with_way_out(context, context.with_suggestion(error).await).await
 }
 
 /// Reports that the configuration cannot be used, also as a document if one was requested.
 fn report_config_error(ui: &Ui, cli: &Cli, error: CtlError) -> Result<Exit, CtlError> {
-    let result = Err(error);
+    // In `pgherdctl psql -c STATEMENT`, the statement counts as the configuration file.
+    let is_statement = cli.invoked.name == "psql" && cli.global.config_file.is_some();
+    let result = Err(if is_statement { error.also(features::PSQL_OPTIONS) } else { error });
     document::write(ui, cli, None, &CommandLog::default(), &result)?;
     result
 }

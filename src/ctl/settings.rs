@@ -127,6 +127,12 @@ fn default_file(global: &GlobalArgs, environment: &Environment, personality: Per
     member().filter(|_| personality.has_extensions() && !has_settings).or(default)
 }
 
+/// Whether the configuration is the example of the packages, only because this host has no other.
+pub(super) fn is_example(global: &GlobalArgs, environment: &Environment) -> bool {
+    let is_named = global.config_file.is_some() || variable(environment, FILE_VARIABLE).is_some();
+    !is_named && default_file(global, environment, Personality::Pgherdctl).is_some_and(|path| path.ends_with(EXAMPLE))
+}
+
 /// The path of the configuration file or directory.
 pub(super) fn path(global: &GlobalArgs, environment: &Environment, personality: Personality) -> Option<PathBuf> {
     let named = global.config_file.as_ref().or_else(|| variable(environment, FILE_VARIABLE));

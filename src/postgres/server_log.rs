@@ -141,9 +141,11 @@ impl LogFiles {
             values.insert(name, value.ok_or_else(|| format!("the configured value of {name} cannot be read"))?);
         }
         if values["logging_collector"] != "on" {
-            return Err("PostgreSQL writes no log files (logging_collector is off): look into the log of the agent's \
-                        service"
-                .to_owned());
+            return Err(
+                "PostgreSQL writes no log files (logging_collector is off), so read `journalctl -u 'pgherd@*'` \
+                        on that host. For later reports: `pgherdctl edit-config -p logging_collector=on`, and `roll`"
+                    .to_owned(),
+            );
         }
         let directory = installation.data_dir().join(&values["log_directory"]);
         Ok(Self::new(

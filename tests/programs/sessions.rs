@@ -27,8 +27,8 @@ const WAYS: [(&str, &str, &[&str]); 7] = [
     (
         r#".ctl("psql"|.ctl("query""#,
         "sql_on",
-        // The conditions advise `REINDEX` with a schema, and `ALTER ROLE`.
-        &["answers/view/advice.rs", "answers/conditions/damage.rs", "answers/conditions/rejoining.rs"],
+        // The conditions advise `ALTER ROLE`.
+        &["answers/view/advice.rs", "answers/conditions/rejoining.rs"],
     ),
 ];
 

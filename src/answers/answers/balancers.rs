@@ -25,7 +25,7 @@ pub fn problem(name: &MemberName, address: &str) -> String {
 
 /// What helps if a member is [`left_out`].
 pub fn step(target: Target<'_>) -> Step {
-    let lead = "let HAProxy reach that member's ports; if its file lacks the member, repeat";
+    let lead = "let HAProxy reach that member's ports; if its file lacks the member, repeat for each HAProxy";
     target.ctl("generate haproxy", &[]).lead(lead).remark("with the same options; then restart HAProxy")
 }
 

@@ -42,7 +42,8 @@ pub(super) fn find(facts: &Facts<'_>, found: &mut Found) {
         row.report.archiving.iter().for_each(|archiving| archive(facts, row, archiving, found));
         if let Some(alarm) = row.report.backup.as_ref().and_then(|backup| backup.alarm.as_ref()) {
             let list = facts.at(&row.name).ctl("backup list", &[]);
-            found.raise(BACKUP_FAILS, alarm).on(&row.name).next(list).is_quoting = true;
+            let repair = of_archive_error(&row.name, alarm);
+            found.raise(BACKUP_FAILS, alarm).on(&row.name).steps(repair).next(list).is_quoting = true;
         } else if let Some(problem) = row.report.backup.as_ref().and_then(|backup| backup.problem.as_deref())
             && row.role.is_leader()
             && problem != CANCELLED
@@ -80,7 +81,9 @@ pub(super) fn find(facts: &Facts<'_>, found: &mut Found) {
     found.state("backup", &text).value(backup.last.map(|last| ago(last) as f64));
     let is_standby_site = view.site_report().is_some_and(|report| report.writer != report.here);
     if backup.last.is_none() && backup.alarm.is_none() && !is_standby_site {
-        found.raise(BACKUP_UNKNOWN, text).because(backup.problem.as_deref()).next(list);
+        let leader = view.parts.iter().find_map(|part| part.leader.as_deref()).unwrap_or_default();
+        let repair = backup.problem.as_deref().and_then(|problem| of_archive_error(leader, problem));
+        found.raise(BACKUP_UNKNOWN, text).because(backup.problem.as_deref()).steps(repair).next(list);
     }
 }
 

@@ -80,7 +80,7 @@ fn indexes(facts: &Facts<'_>, part: &Part, found: &mut Found) {
         }
     };
     found.raise(INDEXES_OUTDATED, text).within(part).next(match work.given_up().next() {
-        Some(index) => facts.view.target(part).ctl("psql", &["-d", &index.database, "--", "-c", &index.reindex()]),
+        Some(index) => facts.view.target(part).sql_in(&index.database, &[&index.reindex()]),
         None => Step::say("the leader does that by itself; its log names what fails"),
     });
 }

@@ -33,7 +33,7 @@ kinds! {
         .holds_up(Topic::Replication)
         .explains_own(&[REPLICA_REFUSES_CONNECTIONS, REPLICA_BEHIND]);
     /// Less than 256 MB are free for the WAL of a member.
-    DISK_LOW = Kind::risk("disk").metric(true);
+    DISK_LOW = Kind::notice("disk");
     /// A replication slot keeps more than 1 GB of WAL. It is critical if that fills the disk within a day.
     SLOT_KEEPS_WAL = Kind::risk("wal").metric(true).explains_own(&[LEADER_DISK_FULL, REPLICA_DISK_FULL, DISK_LOW]);
     /// A permanent physical slot has no client.
@@ -51,10 +51,13 @@ pub(super) fn find(facts: &Facts<'_>, found: &mut Found) {
         condition.on(&row.name).because(row.full_disk()).steps(repairs(facts, part, row, row.full_disk()));
     }
     let least = facts.healths().filter_map(|(name, health)| Some((health.free_bytes?, name))).min();
-    if let Some((free, name)) = least.filter(|(free, _)| *free < LEAST_FREE_BYTES) {
-        let text = format!("only {} are free for the WAL of {name}; without space, PostgreSQL stops", bytes(free));
-        found.setup("disk", &text).value(free as f64).limit(LEAST_FREE_BYTES as f64);
-        found.raise(DISK_LOW, text).on(name).say(format!("free space on {name}"));
+    if let Some((free, name)) = least {
+        let reading = found.state("disk", format!("at least {} are free for the WAL of each member", bytes(free)));
+        reading.value(free as f64).limit(LEAST_FREE_BYTES as f64);
+        if free < LEAST_FREE_BYTES {
+            let text = format!("only {} are free for the WAL of {name}; without space, PostgreSQL stops", bytes(free));
+            found.raise(DISK_LOW, text).on(name).say(format!("free space on {name}"));
+        }
     }
     if facts.healths().next().is_some() {
         kept_wal(facts, found);

@@ -138,7 +138,9 @@ fn differences(facts: &Facts<'_>, found: &mut Found) {
         let more = if more.is_empty() { String::new() } else { format!(" and {} more", more.len()) };
         let step = facts.target().ctl("edit-config", &[]).lead("set them for all members");
         let text = format!("settings differ between the members: {}{more}", named.join(", "));
-        found.raise(SETTINGS_DIFFER, text).next(step.remark("names the file or ALTER SYSTEM that overrides them"));
+        found
+            .raise(SETTINGS_DIFFER, text)
+            .next(step.remark("it warns of each file or ALTER SYSTEM that overrides them"));
     }
 }
 

@@ -134,7 +134,10 @@ pub(crate) fn different_settings(
 ) -> Option<(String, Step)> {
     let [own, theirs] = documents.map(|document| {
         let is_shared = |key: &str| !OWN_SETTINGS.contains(&key) && !SLOT_KEYS.contains(&key);
-        BTreeMap::from_iter(document.iter().filter(|(key, _)| is_shared(key)).flat_map(|(key, it)| leaves(key, it)))
+        let settings = document.iter().filter(|(key, _)| is_shared(key)).flat_map(|(key, it)| leaves(key, it));
+        // `init --backup` writes what an agent with backups uses anyway.
+        let is_default = |name: &str, value: &Value| name == "postgresql.parameters.archive_timeout" && *value == 60;
+        BTreeMap::from_iter(settings.filter(|(name, value)| !is_default(name, value)))
     });
     let all = BTreeSet::from_iter(own.keys().chain(theirs.keys()).map(String::as_str));
     let names = some(all.into_iter().filter(|name| own.get(*name) != theirs.get(*name)))?;

@@ -11,6 +11,9 @@ use crate::documents::{History, HistoryEntry, SiteChangeEntry};
 use crate::view::{HistoryView, bytes, cause, cell_text, counted, pause, site_change};
 use pgherd_cluster::{LeaderChange, Lsn, Operation, Operations, PROMOTED};
 
+/// How PostgreSQL's reason for a new timeline begins after a recovery to a target.
+const RESTORE_TARGETS: [&str; 4] = ["before ", "after ", "at restore point", "reached consistency"];
+
 /// How long the cluster was on each timeline: from the end of the previous timeline to its own end.
 fn durations(view: &HistoryView) -> Vec<Option<SignedDuration>> {
     let ends: Vec<Option<Timestamp>> = view.lines.iter().map(|line| line[3].as_str()?.parse().ok()).collect();
@@ -58,7 +61,11 @@ impl Line<'_> {
         let unknown = || "unknown".to_owned();
         let pause = self.change().map(|change| change.pause_text(pause).unwrap_or_else(unknown)).unwrap_or_default();
         let left = self.change().map(lost).unwrap_or_default();
-        let reason = if reason.trim() == PROMOTED { "promotion".to_owned() } else { reason };
+        let reason = match reason.trim() {
+            PROMOTED => "promotion".to_owned(),
+            target if RESTORE_TARGETS.iter().any(|start| target.starts_with(start)) => format!("restore: {target}"),
+            _ => reason,
+        };
         let why = self.operation.and_then(cause).unwrap_or(reason);
         [time, timeline, leader, why, pause, left].into_iter().map(StyledCell::plain).collect()
     }

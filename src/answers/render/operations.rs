@@ -8,7 +8,7 @@ use super::pgherdctl::{self, Shade, StyledCell};
 use super::{Format, TermStyle};
 use crate::documents::{InvitationList, OpenInvitation, OperationEntry, OperationList, RecordedLeaderChange};
 use crate::view::{OperationState, OperationStatus, bytes, cause, pause, span};
-use pgherd_cluster::Operation;
+use pgherd_cluster::{Cause, LeaderChange, Operation};
 
 /// An operation with its state.
 pub type ShownOperation<'a> = (&'a Operation, OperationStatus);
@@ -135,7 +135,10 @@ fn subject(operation: &Operation) -> String {
         Some(change) => change.to.to_string(),
         None => members.join(", "),
     };
-    format!("{} {what}", operation.command).trim_end().to_owned()
+    // A handover without a command of its own, as in `roll`, is recorded like a failover.
+    let is_planned = |change: &LeaderChange| matches!(change.cause, Cause::Operator | Cause::Shutdown);
+    let is_handover = operation.by().is_none() && operation.leader_change.as_ref().is_some_and(is_planned);
+    format!("{} {what}", if is_handover { "new leader" } else { &operation.command }).trim_end().to_owned()
 }
 
 fn time(operation: &Operation, zone: &TimeZone, length: usize) -> String {

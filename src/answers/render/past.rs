@@ -13,6 +13,9 @@ const COLUMNS: [Column<'static>; 3] = [Column::left("Member"), Column::right("Ru
 pub fn explanation(explanation: &PastExplanation, format: Format, style: TermStyle) -> String {
     let answer = pgherdctl::styled(&sentence(&explanation.answer), Shade::Strong, style);
     let mut lines = vec![answer];
+    if explanation.about == "leader" && !explanation.reasons.is_empty() {
+        lines.push("What the agents decided when the leader changed:".to_owned());
+    }
     lines.extend(explanation.reasons.iter().map(|reason| wrapped("  ", &sentence(reason), 2, style)));
     let fields = |it: &EventRecord| {
         let rule = it.rule.map(|rule| rule.to_string()).unwrap_or_default();

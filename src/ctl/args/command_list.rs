@@ -39,6 +39,17 @@ const REPLACED: [(&str, &str); 4] = [
     ("query", "psql -- -c STATEMENT"),
 ];
 
+/// Words that new users try as commands, each with the command for that task.
+const GUESSES: [(&str, &str); 7] = [
+    ("init", "pgherd init"),
+    ("join", "pgherd join"),
+    ("reset", "pgherd reset"),
+    ("tree", "pgherdctl list --tree"),
+    ("report", "pgherdctl events --report"),
+    ("cancel", "pgherdctl op cancel ID"),
+    ("sql", "pgherdctl psql -- -c STATEMENT"),
+];
+
 /// The commands of the short help, in the order in which a new user needs them.
 const EVERYDAY: [&str; 12] = [
     "list",
@@ -82,7 +93,7 @@ const NEIGHBOURS: [(&[&str], &str); 4] = [
          have seen, and `explain --at` one moment.",
     ),
     (
-        &["flush", "backup", "upgrade"],
+        &["flush", "backup", "upgrade", "switchover", "restart"],
         "To cancel: `op cancel` takes the ID of any operation, which `op list` shows. `flush` also cancels what \
          Patroni's tools have scheduled.",
     ),
@@ -95,6 +106,16 @@ const NEIGHBOURS: [(&[&str], &str); 4] = [
 
 /// Width of the column with the names.
 const NAME_WIDTH: usize = 17;
+
+/// The command for the task that this word names, if the word is a known guess.
+pub(crate) fn meant(word: &str) -> Option<&'static str> {
+    GUESSES.iter().find(|(guess, _)| *guess == word).map(|(_, command)| *command)
+}
+
+/// Whether the help leaves this command out.
+pub(crate) fn is_replaced(name: &str) -> bool {
+    REPLACED.iter().any(|(replaced, _)| *replaced == name)
+}
 
 /// A heading, and below it these commands with their summaries.
 fn section(root: &clap::Command, heading: &str, names: &[&str]) -> String {

@@ -148,11 +148,16 @@ pub struct InvokedCommand {
     pub name: String,
     /// The cluster, if exactly one was named.
     pub cluster: Option<String>,
+    /// Whether another argument comes before the cluster, such as the ID of an operation.
+    pub is_cluster_last: bool,
     /// `--group`.
     pub group: Option<i64>,
     /// As its definition declares them.
     pub features: Features,
 }
+
+/// For those who use `pgherdctl psql` like psql.
+pub(crate) const PSQL_OPTIONS: &str = "the options of psql follow `--`, as in: pgherdctl psql -- -c STATEMENT";
 
 impl InvokedCommand {
     /// Finds the command in the parsed arguments.
@@ -166,7 +171,18 @@ impl InvokedCommand {
         let clusters: Vec<String> = named("cluster").chain(named("clusters")).collect();
         let cluster = if let [only] = clusters.as_slice() { Some(only.clone()) } else { None };
         let group = matches.try_get_one("group").ok().flatten().copied();
-        Self { name: words.join(" "), cluster, group, features: command.get().copied().unwrap_or_default() }
+        let is_cluster_last = command.get_positionals().skip(1).any(|arg| arg.get_id() == "cluster");
+        let features = command.get().copied().unwrap_or_default();
+        Self { name: words.join(" "), cluster, is_cluster_last, group, features }
+    }
+
+    /// What the operator has probably meant if the word in the cluster's place names none.
+    pub(crate) fn misplaced_word(&self) -> Option<&'static str> {
+        match self.name.as_str() {
+            "psql" => Some(PSQL_OPTIONS),
+            "switchover" | "failover" => Some("--candidate names the new leader"),
+            _ => self.is_cluster_last.then_some("in this command, the cluster's name comes last, and can be left out"),
+        }
     }
 
     /// Whether the command needs a cluster and none was named.

@@ -3,10 +3,10 @@
 use std::ffi::OsString;
 
 use clap::Command;
-use clap::error::ErrorKind;
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 
-use super::extended_args;
-use super::features::Features;
+use super::features::{Features, PSQL_OPTIONS};
+use super::{command_list, extended_args};
 use crate::Personality;
 use crate::log::document;
 use crate::output::report;
@@ -97,9 +97,30 @@ fn write_document(ui: &Ui, args: &[OsString], error: &clap::Error) -> Result<(),
 
 /// Parses the arguments of pgherdctl. The error contains the text to print: they are wrong, or ask for help.
 pub(crate) fn read(args: &[OsString]) -> Result<Cli, UsageOutput> {
-    let cli = Cli::read(args, Personality::Pgherdctl).map_err(UsageOutput::Clap)?;
+    let cli = Cli::read(args, Personality::Pgherdctl).map_err(|error| UsageOutput::Clap(with_tip(error, args)))?;
     let wrong = |text| Cli::clap(Personality::Pgherdctl).error(ErrorKind::ValueValidation, text);
     cli.command.check().map_err(|text| UsageOutput::Clap(wrong(text))).map(|()| cli)
+}
+
+/// Replaces clap's tips where the task is known. clap would also suggest hidden commands, and `reinit` for `init`.
+fn with_tip(mut error: clap::Error, args: &[OsString]) -> clap::Error {
+    let tip = match (command_word(args), error.kind()) {
+        (Some(word), ErrorKind::InvalidValue | ErrorKind::UnknownArgument) => {
+            (word == "psql").then(|| PSQL_OPTIONS.to_owned())
+        }
+        (Some(word), ErrorKind::InvalidSubcommand) => command_list::meant(word).map(|it| format!("use `{it}`")),
+        _ => None,
+    };
+    if let Some(ContextValue::Strings(mut similar)) = error.remove(ContextKind::SuggestedSubcommand) {
+        similar.retain(|name| tip.is_none() && !command_list::is_replaced(name));
+        if !similar.is_empty() {
+            error.insert(ContextKind::SuggestedSubcommand, ContextValue::Strings(similar));
+        }
+    }
+    if let Some(tip) = tip {
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+    }
+    error
 }
 
 /// The full name of the command, such as `backup create`. Empty if the arguments contain none.
@@ -133,4 +154,35 @@ pub(crate) fn command_word(args: &[OsString]) -> Option<&str> {
         }
     }
     None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_tip_names_the_command_for_the_task_and_no_hidden_one() {
+        for (line, said, unsaid) in [
+            ("init", "use `pgherd init`", "reinit"),
+            ("tree", "use `pgherdctl list --tree`", "remove"),
+            ("cancel 12", "use `pgherdctl op cancel ID`", "clone"),
+            ("stop", "'top'", "topology"),
+            ("psql -f file.sql", "pgherdctl psql -- -c", "to pass"),
+            ("psql -At", "pgherdctl psql -- -c", "to pass"),
+        ] {
+            let args = Vec::from_iter(["pgherdctl"].into_iter().chain(line.split(' ')).map(OsString::from));
+            let Err(UsageOutput::Clap(error)) = read(&args) else { panic!("{line} is accepted") };
+            assert!(error.to_string().contains(said) && !error.to_string().contains(unsaid), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_misplaced_cluster_gets_the_order_of_its_command() {
+        let hint =
+            |line: &str| read(&Vec::from_iter(line.split(' ').map(OsString::from))).unwrap().invoked.misplaced_word();
+        assert!(hint("pgherdctl op cancel demo 12").unwrap().contains("comes last"));
+        assert!(hint("pgherdctl restore-point demo x").unwrap().contains("comes last"));
+        assert!(hint("pgherdctl switchover host1").unwrap().contains("--candidate"));
+        assert_eq!(hint("pgherdctl restart demo host1"), None);
+    }
 }

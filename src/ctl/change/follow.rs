@@ -105,9 +105,9 @@ impl Follower {
         if !session.has_wait_option() {
             session.show_members(&view)?;
         }
-        if let Some(pause_ms) = change.and_then(|change| change.pause_ms) {
+        if let Some((pause_ms, text)) = change.and_then(|change| change.pause_ms.zip(change.pause_text(pause))) {
             session.report_pause(pause_ms);
-            session.result(&format!("No server accepted writes for {}", pause(pause_ms)))?;
+            session.result(&format!("No server accepted writes for {text}"))?;
         }
         if missing.is_empty() {
             return Ok(());

@@ -12,7 +12,7 @@ use pgherd_answers::render::answers;
 use pgherd_config::parameters::units;
 
 /// The topics whose findings come from the members, not from the DCS.
-const OF_SERVERS: [&str; 3] = ["settings", consumers::TOPIC, "addresses"];
+const OF_SERVERS: [&str; 4] = ["settings", consumers::TOPIC, "addresses", "disk"];
 
 /// Arguments of `check`.
 #[derive(Clone, Debug, clap::Args)]
@@ -43,7 +43,7 @@ pub struct CheckArgs {
 }
 
 /// Values of `--only`.
-const TOPICS: [&str; 15] = [
+const TOPICS: [&str; 16] = [
     "leader",
     "members",
     "replication",
@@ -59,6 +59,7 @@ const TOPICS: [&str; 15] = [
     OF_SERVERS[0],
     OF_SERVERS[1],
     OF_SERVERS[2],
+    OF_SERVERS[3],
 ];
 
 /// Parses a size in bytes, with or without a unit.

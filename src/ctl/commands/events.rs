@@ -43,7 +43,7 @@ pub struct EventsArgs {
     /// Wait for further events and print them
     #[arg(long)]
     pub follow: bool,
-    /// Add the log of PostgreSQL, and a summary
+    /// Add a summary, and the log of PostgreSQL if logging_collector is on
     #[arg(long, conflicts_with = "follow")]
     pub report: bool,
     /// Write the report to this file, as one HTML page that only its owner can read

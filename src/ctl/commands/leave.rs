@@ -372,7 +372,7 @@ impl<'a> Removal<'a> {
         };
         let kept = match has_authority {
             true => format!(
-                "its certificate, and if it had a member, the data, the passwords and the authority's key. They give \
+                "its certificate and, unless it was an arbiter, the data, the passwords and the authority's key. They give \
                  full control; to shut it out{also}: pgherdctl rotate authority {cluster}"
             ),
             false => "the data, the passwords and its access to the DCS; to replace the passwords, see: pgherdctl \

@@ -13,16 +13,19 @@ pub(crate) fn parse(text: &str, now: &Zoned) -> Result<Timestamp, String> {
         return Err("the time is empty; check the variables of the script".to_owned());
     }
     let unclear = || format!("'{text}' is not a time; write it like 10min, 2h, 03:12 or \"2026-01-31 03:12\"");
+    // Without a unit, it is a time of day, also if it has seconds.
     let ago = text.strip_suffix("ago").unwrap_or(text).trim_end();
-    if let Some(seconds) = units::real(ago, Some("s")).filter(|_| ago.ends_with(|c: char| c.is_ascii_alphabetic())) {
-        let span = SignedDuration::try_from_secs_f64(seconds).map_err(|_| unclear())?;
-        let time = now.timestamp().checked_sub(span).map_err(|_| unclear())?;
-        return if seconds >= 0.0 { Ok(time) } else { Err(unclear()) };
-    }
-    // Also `10m`, `1h30m` and `2 days`.
-    if let Ok(span) = ago.to_lowercase().parse::<Span>() {
-        let time = now.checked_sub(span.abs()).map_err(|_| unclear())?;
-        return if span.is_negative() { Err(unclear()) } else { Ok(time.timestamp()) };
+    if ago.ends_with(|c: char| c.is_ascii_alphabetic()) {
+        if let Some(seconds) = units::real(ago, Some("s")) {
+            let span = SignedDuration::try_from_secs_f64(seconds).map_err(|_| unclear())?;
+            let time = now.timestamp().checked_sub(span).map_err(|_| unclear())?;
+            return if seconds >= 0.0 { Ok(time) } else { Err(unclear()) };
+        }
+        // Also `10m`, `1h30m` and `2 days`.
+        if let Ok(span) = ago.to_lowercase().parse::<Span>() {
+            let time = now.checked_sub(span.abs()).map_err(|_| unclear())?;
+            return if span.is_negative() { Err(unclear()) } else { Ok(time.timestamp()) };
+        }
     }
     let is_past = |time: &Timestamp| *time <= now.timestamp();
     let on_day = |day: &Zoned| -> Result<Timestamp, String> {
@@ -66,6 +69,8 @@ mod tests {
             ("5 minutes ago", "2026-12-21T00:55:00Z"),
             ("01:30", "2026-12-21T00:30:00Z"),
             ("23:30", "2026-12-20T22:30:00Z"),
+            ("01:30:27", "2026-12-21T00:30:27Z"),
+            ("23:30:27.153", "2026-12-20T22:30:27.153Z"),
             ("2026-12-20 23:30", "2026-12-20T22:30:00Z"),
             ("2026-12-20T23:30:00Z", "2026-12-20T23:30:00Z"),
             ("now", "2026-12-21T01:00:00Z"),

@@ -84,7 +84,7 @@ async fn every_command_fails(what: &str, address: &str) {
     let ours = Path::new(env!("CARGO_BIN_EXE_pgherdctl"));
     let (slots, mut runs) = (Arc::new(Semaphore::new(AT_ONCE)), tokio::task::JoinSet::new());
     for (personality, program) in [(Personality::Pgherdctl, ours), (Personality::Patronictl, &theirs)] {
-        let reads_dcs = |sub: &&clap::Command| !sub.is_hide_set() && !WITHOUT_DCS.contains(&sub.get_name());
+        let reads_dcs = |sub: &&clap::Command| !WITHOUT_DCS.contains(&sub.get_name());
         for sub in Cli::clap(personality).get_subcommands().filter(reads_dcs) {
             let name = sub.get_name();
             let line = COMMANDS.iter().find(|(command, _, _)| *command == name);

@@ -18,11 +18,19 @@ fn the_task_pages_lead_from_backups_to_an_update() {
     lab::run(|lab| {
         let hosts = Machines::new(lab, 3);
         create(&hosts, "");
+        hosts.sql(0, "CREATE DATABASE app");
         follow(&hosts, "backups", &["is complete", "full", "OK - demo", "days: 14"]);
         follow(
             &hosts,
             "restore",
-            &["ALTER TABLE recovered.orders SET SCHEMA public", " 100\n", "DELETE 100", " 100\n"],
+            &[
+                "ALTER TABLE recovered.orders SET SCHEMA public",
+                " 100\n",
+                "into app_before",
+                " 100\n",
+                "DELETE 100",
+                " 100\n",
+            ],
         );
         follow(&hosts, "monitoring", &["patroni_primary{", "PgherdAgentDown", "OK - demo"]);
         hosts.succeeds(OPERATOR, "grep panels /pgherd-dashboard.json");
