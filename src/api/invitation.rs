@@ -48,7 +48,7 @@ pub struct Invitation {
 
 /// The text is no token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("this is not a complete token: it has 48 letters, digits, `-` and `_`")]
+#[error("this is not a complete token: a token has 48 letters, digits, `-` and `_`")]
 pub struct NoToken;
 
 /// The certificate authority (CA) of a cluster. Its key signs the invitations.

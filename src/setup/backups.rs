@@ -109,12 +109,15 @@ pub(super) struct Backups<'a> {
     cluster: &'a str,
     /// Its file `backup.info`; empty if there is none.
     info: String,
+    /// Its [`presence_file`]; empty if there is none.
+    presence: String,
 }
 
 impl<'a> Backups<'a> {
     pub(super) async fn read(repository: &'a Repository, cluster: &'a str, writer: &Writer) -> Result<Self, Failure> {
         let info = read_file(repository, &format!("backup/{cluster}/backup.info"), writer).await?;
-        Ok(Self { repository, cluster, info: info.unwrap_or_default() })
+        let presence = read_file(repository, &presence_file("", cluster), writer).await?;
+        Ok(Self { repository, cluster, info: info.unwrap_or_default(), presence: presence.unwrap_or_default() })
     }
 
     pub(super) fn exist(&self) -> bool {
@@ -184,9 +187,8 @@ impl<'a> Backups<'a> {
     }
 
     /// Whether the agents had roles of their own, because `init` had taken over an existing server.
-    pub(super) async fn has_own_roles(&self, writer: &Writer) -> Result<bool, Failure> {
-        let shown = read_file(self.repository, &presence_file("", self.cluster), writer).await?;
-        Ok(shown.is_some_and(|text| text.lines().nth(1) == Some(OWN_ROLES[0].1)))
+    pub(super) fn has_own_roles(&self) -> bool {
+        self.presence.lines().nth(1) == Some(OWN_ROLES[0].1)
     }
 
     /// Refuses a stanza of another server than that with `system_id`.
@@ -267,7 +269,7 @@ mod tests {
 
     fn backups(info: &str) -> Backups<'static> {
         static ANY: Repository = Repository::Directory(String::new());
-        Backups { repository: &ANY, cluster: "demo", info: info.to_owned() }
+        Backups { repository: &ANY, cluster: "demo", info: info.to_owned(), presence: String::new() }
     }
 
     #[test]
@@ -276,6 +278,13 @@ mod tests {
             [("", None, true), (STANZA, Some(7), true), (STANZA, Some(8), false), (STANZA, None, false)]
         {
             assert_eq!(backups(info).check_owner(system_id).is_ok(), is_accepted, "{system_id:?}");
+        }
+    }
+
+    #[test]
+    fn the_presence_file_of_an_earlier_agent_names_no_roles() {
+        for (presence, expected) in [("7 pgherd\n", false), ("7 a\npostgres\n", false), ("7 a\npgherd\n", true)] {
+            assert_eq!(Backups { presence: presence.to_owned(), ..backups(STANZA) }.has_own_roles(), expected);
         }
     }
 

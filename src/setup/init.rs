@@ -275,14 +275,12 @@ pub(super) async fn write(
     if has_groups {
         citus::check_installed(&programs, None)?;
     }
-    let has_own_roles = match &backups {
-        Some(backups) if args.restore => {
-            backups.check_abandoned(writer).await?;
-            backups.has_own_roles(writer).await?
-        }
-        Some(backups) => backups.check_owner(peers::system_id(&data_dir)).map(|()| false)?,
-        None => false,
-    };
+    match &backups {
+        Some(backups) if args.restore => backups.check_abandoned(writer).await?,
+        Some(backups) => backups.check_owner(peers::system_id(&data_dir))?,
+        None => {}
+    }
+    let has_own_roles = backups.is_some_and(|backups| backups.has_own_roles());
     introduce(&host, dcs.is_none(), programs.major, &data_dir);
     server.iter().try_for_each(|server| server.confirm(args.yes))?;
     unused.iter().try_for_each(|server| server.give_way(writer))?;
@@ -376,7 +374,7 @@ impl<'a> FirstMember<'a> {
 /// Applies the options that concern a server that the agent creates.
 fn adapt_new_server(document: &mut Map<String, Value>, args: &InitArgs, has_own_roles: bool) {
     // The restored access rules admit only these roles, and `postgres` belongs to the operator.
-    if has_own_roles {
+    if args.restore && has_own_roles {
         use_own_roles(document);
     }
     if args.host.dir.is_some() {
