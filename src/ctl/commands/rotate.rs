@@ -70,7 +70,7 @@ pub enum SharedPassword {
 #[command(add = Features { wait: true, ..Features::CHANGE.pgherdctl_only() }.asking(Asks::Questions), after_help = "\
 With `authority`, the agents of a cluster that `pgherd init` has created replace their files themselves, and go on \
 after Ctrl-C. Otherwise the command changes no file on other hosts. While it waits, replace the secret there, for example with Ansible or in \
-Kubernetes. It needs a superuser: that of a member's file, or PGUSER, with PGPASSWORD or ~/.pgpass. In a Citus cluster, it always works on all groups.
+Kubernetes. It needs a superuser: PGUSER, with PGPASSWORD or ~/.pgpass. In a Citus cluster, it always works on all groups.
 Examples:
   pgherdctl rotate authority demo
   pgherdctl rotate replication demo --generate new.txt --dry-run

@@ -252,7 +252,7 @@ async fn types_and_databases_come_back(cluster: &Cluster, count: u32) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_time_whose_next_commit_drops_a_database_is_refused() {
+async fn a_target_whose_next_commit_drops_a_database_is_refused() {
     let mut cluster = Cluster::new(Store::Embedded, &[AgentKind::Pgherd], json!({"loop_wait": 1}));
     cluster.make_dir("repository");
     let backup = json!({"engine": "pgbackrest", "repository": cluster.path("repository")});
@@ -263,16 +263,19 @@ async fn a_time_whose_next_commit_drops_a_database_is_refused() {
     cluster.sql(0, "SELECT pg_sleep(2)").await.unwrap();
     cluster.sql(0, "CREATE DATABASE shop").await.unwrap();
     value_in(&cluster, 0, "shop", "CREATE TABLE t AS SELECT 7; TABLE t").await;
-    let earlier = value(&cluster, "SELECT clock_timestamp()").await;
     cluster.sql(0, "CREATE TABLE last ()").await.unwrap();
     let quiet = value(&cluster, "SELECT clock_timestamp()").await;
     cluster.sql(0, "DROP DATABASE shop").await.unwrap();
+    // A position among the last records before its commit.
+    let (position, mut advised) = (value(&cluster, "SELECT pg_current_wal_insert_lsn() - 150").await, String::new());
     for command in [["recover", "e2e", "--database", "shop"], ["restore", "e2e", "--confirm", "e2e"]] {
-        let output = cluster.ctl(&[&command[..], &["--to", &quiet]].concat());
-        let said = stderr(&output);
-        assert!(!output.status.success() && said.contains("the drop of database shop"), "{said}");
-        assert!(said.contains("before the last commit, which was at 20"), "{said}");
+        for target in [["--to", &quiet], ["--to-lsn", &position]] {
+            let output = cluster.ctl(&[&command[..], &target[..]].concat());
+            let said = stderr(&output);
+            assert!(!output.status.success() && said.contains("the drop of database shop"), "{target:?}: {said}");
+            advised = said.split('\'').nth(1).unwrap().to_owned();
+        }
     }
-    cluster.run_ctl(&["recover", "e2e", "--database", "shop", "--to", &earlier]);
+    cluster.run_ctl(&["recover", "e2e", "--database", "shop", "--to", &advised]);
     assert_eq!(value_in(&cluster, 0, "shop_recovered", "TABLE t").await, "7");
 }
