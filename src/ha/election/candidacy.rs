@@ -145,6 +145,11 @@ fn running_primary(cx: &mut Context<'_>, cluster_id: Option<SystemId>) -> bool {
         cx.warn("not taking the leader key: /sync does not name this primary, which may lack acknowledged commits");
         return false;
     }
+    // The successor keeps its predecessor among the voters, and a voter needs votes.
+    if cx.is_quorum_active() && cx.view().is_some_and(|view| !view.sync.is_leader(cx.me())) {
+        cx.warn("not taking the leader key: /sync names another leader, which may have acknowledged commits");
+        return false;
+    }
     true
 }
 

@@ -55,6 +55,24 @@ fn a_member_that_stays_on_an_old_timeline_does_not_prevent_an_election() {
     assert!(!races(false, 30_000), "a may lead");
 }
 
+/// Its host was suspended, and its successors have failed before they wrote `/history`.
+#[test]
+fn a_running_primary_takes_a_free_key_only_if_it_has_every_acknowledged_commit() {
+    use pgherd_cluster::SyncState;
+    use pgherd_config::SynchronousMode::{Priority, Quorum};
+    // The mode, the leader and the quorum in `/sync`, and whether `b` takes the key.
+    for (mode, leader, quorum, expected) in
+        [(Quorum, "b", 1, true), (Quorum, "a", 1, false), (Priority, "a", 1, false), (Priority, "a", 0, true)]
+    {
+        let voters = ["a", "b", "c"].into_iter().filter(|name| *name != leader).map(Into::into).collect();
+        let sync = SyncState { leader: Some(leader.into()), quorum, voters, version: None };
+        let mut scenario = scenario("b", cluster().unlocked().with(|view| view.sync = sync).build()).running(true);
+        scenario.seen.settings.synchronous_mode = mode;
+        let steps = scenario.decide().steps;
+        assert_eq!(steps.contains(&Step::AcquireLeader), expected, "{mode:?}, {leader}, {quorum}: {steps:?}");
+    }
+}
+
 #[test]
 fn a_running_primary_prevents_a_candidacy() {
     let alive = |done: &mut StepOutcomes| {
