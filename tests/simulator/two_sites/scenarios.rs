@@ -11,7 +11,7 @@ use super::invariants::{DECIDED_EARLY, GOES_ON, HAS_NOT_ASKED, LOSES_ROWS, NOT_K
 use super::{NAMES, Ordered, Pair, PairResult, TTL};
 use crate::seeds::in_paused_time;
 use crate::servers::PendingKill;
-use crate::simulation::CONFIG;
+use crate::simulation::{CONFIG, SYNC};
 
 const SECOND: Duration = Duration::from_secs(1);
 const NOT_COUNTED: &str = "the count of the commits after the fork";
@@ -179,6 +179,13 @@ fn a_takeover_is_repeated_after_the_loss_of_the_leader_at_each_step() {
             pair.sites[1].servers.state().pending_kills[leader] = Some(kill);
             pair.take_over(1, false);
             pair.run_for(2 * TTL).await?;
+            // Once the leader has written `/sync`, the others cannot know that it has acknowledged nothing.
+            let west = &mut pair.sites[1];
+            if west.leader().is_none() {
+                assert!(west.store.get(SYNC).is_some(), "no member has taken over");
+                west.request_failover(&json!({"member": west.name((leader + 1) % 3)}));
+                pair.run_for(TTL).await?;
+            }
             pair.taken_over(1).await?;
             assert_eq!(pair.record(1).agreed.term, 2);
             Ok(())
