@@ -75,7 +75,7 @@ pub(super) fn is_outside_sync(cx: &Context<'_>) -> bool {
 }
 
 /// Whether the cluster has been without a leader for less than one `ttl`.
-fn is_recently_unlocked(cx: &Context<'_>) -> bool {
+pub(super) fn is_recently_unlocked(cx: &Context<'_>) -> bool {
     let ttl_ms = as_ms(cx.settings().ttl);
     cx.memory.cluster.unlocked_since_ms.is_none_or(|since| cx.now().saturating_sub(since) < ttl_ms)
 }

@@ -1,13 +1,19 @@
 //! Diverged timelines: compare the histories, then rewind or clone again. The rules for a standby that follows and for
 //! a server that is down share this module.
 
+use serde_json::json;
+
 use crate::context::{Context, Flow, PASS, RuleResult};
 use crate::decision::{Step, Task};
+use crate::election::is_recently_unlocked;
 use crate::memory::RewindState;
 use crate::reason::{Line, Reason};
 use crate::timeline_owner;
 use pgherd_cluster::backup::BackupSummary;
-use pgherd_cluster::{Role, StopMode, Timeline, UnfinishedJob, Upstream};
+use pgherd_cluster::{Member, Role, StopMode, Timeline, UnfinishedJob, Upstream};
+
+/// How soon a member checks again whether the member before it is rewound.
+const RECHECK_MS: u64 = 1_000;
 
 /// Decides when something must be done before this server may stream.
 pub(crate) fn rewinding(cx: &mut Context<'_>) -> RuleResult {
@@ -76,10 +82,39 @@ fn rewind(cx: &mut Context<'_>, upstream: Upstream) -> RuleResult {
         cx.begin(Task::CrashRecovery);
         return Flow::end(Line::CrashRecovery);
     }
+    if cx.in_standby_cluster() && !is_half {
+        before_rewind_from_remote(cx)?;
+    }
     let (has_taken_over, has_older_backup) = (is_keeper(cx), has_older_backup(cx) == Some(true));
     let is_synchronous = cx.is_sync_mode();
     cx.begin(Task::Rewind { leader: Upstream { has_taken_over, has_older_backup, is_synchronous, ..upstream } });
     Flow::end(Reason::Rewinding { leader })
+}
+
+/// Nothing completes a rewind whose remote primary is lost. So one member goes first, and the others keep whole data
+/// with which the cluster can be promoted.
+fn before_rewind_from_remote(cx: &mut Context<'_>) -> RuleResult {
+    let Some(view) = cx.view() else { return PASS };
+    let has_followed = |leader: &Member| {
+        let has_left_timeline = leader.timeline().is_some_and(|theirs| Some(theirs) != own_timeline(cx));
+        leader.is_running()
+            && leader.role() == Some(Role::StandbyLeader)
+            && (leader.is_streaming() || has_left_timeline)
+    };
+    let goes_first = |other: &Member| other.name != *cx.me() && (other.is_running() || other.name < *cx.me());
+    let waits = match view.leader_member() {
+        Some(leader) => !has_followed(leader),
+        None => is_recently_unlocked(cx) && view.members.iter().any(goes_first),
+    };
+    if waits && !cx.has_lock() {
+        cx.wake_within(RECHECK_MS);
+        return Flow::end(Line::RewindAwaitsOther);
+    }
+    // The remote primary may be on an earlier timeline than `/history` demands of a candidate.
+    if cx.settings().check_timeline && view.timeline_by_history().is_some() {
+        cx.step(Step::WriteHistory(json!([])));
+    }
+    PASS
 }
 
 fn own_timeline(cx: &Context<'_>) -> Option<Timeline> {

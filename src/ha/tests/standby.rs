@@ -213,6 +213,42 @@ fn a_promotion_in_the_remote_cluster_triggers_a_comparison() {
     assert!(matches!(task_of(&scenario.play(&[diverged])), Some(Task::Rewind { .. })));
 }
 
+#[test]
+fn one_member_is_rewound_from_the_remote_primary_before_the_others() {
+    let rewinds = |me: &str, view: ClusterBuilder, free_ms: u64| {
+        let mut scenario = scenario(me, view.build()).stopped("shut down").with(standby_of(remote()));
+        scenario.seen.instance.control.as_mut().unwrap().checkpoint_timeline = Some(Timeline(2));
+        scenario.seen.done.renewal = Some(LockOutcome::Kept);
+        scenario.memory.cluster.unlocked_since_ms = Some(scenario.seen.now_ms);
+        scenario.seen.now_ms += free_ms;
+        let decision = scenario.play(&[|done| done.divergence = Some(Divergence::Diverged)]);
+        matches!(task_of(&decision), Some(Task::Rewind { .. }))
+    };
+    let led = |role: &str, state: &str, timeline: u32, replication: Option<&str>| {
+        let fields = [("role", json!(role)), ("state", json!(state)), ("timeline", json!(timeline))];
+        let view = fields.into_iter().fold(cluster(), |view, (name, value)| view.member_field("a", name, value));
+        view.member_field("a", "replication_state", json!(replication))
+    };
+    let free = |state: &str| {
+        let view = cluster().with(|view| view.leader = None);
+        ["a", "b", "c"].into_iter().fold(view, |view, name| view.member_field(name, "state", json!(state)))
+    };
+    for (case, me, view, free_ms, expected) in [
+        ("the leader itself", "a", led("standby_leader", "stopped", 2, None), 0, true),
+        ("the leader has just won", "b", led("replica", "running", 2, Some("streaming")), 0, false),
+        ("the leader has not compared yet", "b", led("standby_leader", "running", 2, None), 0, false),
+        ("the leader is being rewound", "b", led("standby_leader", "stopped", 2, None), 0, false),
+        ("the leader streams", "b", led("standby_leader", "running", 2, Some("streaming")), 0, true),
+        ("the leader is on another timeline", "b", led("standby_leader", "running", 1, None), 0, true),
+        ("another member will lead", "a", free("running"), 0, false),
+        ("the first of the stopped members", "a", free("stopped"), 0, true),
+        ("a later one", "b", free("stopped"), 0, false),
+        ("nobody has taken the key", "b", free("stopped"), 60_000, true),
+    ] {
+        assert_eq!(rewinds(me, view, free_ms), expected, "{case}");
+    }
+}
+
 /// The remote cluster lacks the commits that were acknowledged before, and the named members may be gone when this one
 /// is promoted.
 #[test]
