@@ -586,6 +586,9 @@ impl Postgres for Server {
         blocking(move || shared_tablespaces::allow_new(&data_dir)).await?;
         let installation = &self.inner.installation;
         let session = installation.connect(&installation.superuser_params()).await?;
+        let checked = bootstrap::check_recovery(&config, &session).await;
+        self.inner.errors.lock().note_job(FailingStep::Bootstrap, &checked);
+        checked?;
         bootstrap::ensure_superuser(installation, &session).await?;
         last_commit::note(&session, installation.data_dir()).await;
         drop(session);

@@ -370,6 +370,13 @@ const BESIDE_TARGET: [&str; 8] = [
     "no_params",
 ];
 
+/// The point at which `bootstrap.backup` lets a new cluster begin.
+pub(crate) fn bootstrap_target(bootstrap: &BootstrapConfig) -> Result<RestoreTarget, PgError> {
+    let section = bootstrap.section.get("backup").and_then(Value::as_object).cloned().unwrap_or_default();
+    RestoreTarget::read_strictly(&section, &BESIDE_TARGET)
+        .map_err(|why| PgError::Refused(format!("bootstrap.backup: {why}")))
+}
+
 /// Fills the empty data directory for a new cluster, as `bootstrap.backup` says. The server recovers to the target when
 /// it is started, and then promotes itself.
 ///
@@ -383,8 +390,7 @@ pub async fn restore_cluster(
     cancel: &CancellationToken,
 ) -> Result<(), PgError> {
     let section = bootstrap.section.get("backup").and_then(Value::as_object).cloned().unwrap_or_default();
-    let target = RestoreTarget::read_strictly(&section, &BESIDE_TARGET)
-        .map_err(|why| PgError::Refused(format!("bootstrap.backup: {why}")))?;
+    let target = bootstrap_target(bootstrap)?;
     tracing::info!("restoring a backup for the new cluster, {}", target.description());
     let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     let is_to_end =

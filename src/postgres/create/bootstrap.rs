@@ -18,9 +18,9 @@ use pgherd_config::{BootstrapConfig, Credentials, Secret};
 
 use super::clone::{python_text, restore_configuration};
 use super::{new_access, unnamed_user};
-use crate::backup::backup_engine;
+use crate::backup::{backup_engine, early_drop};
 use crate::citus::restore::{bootstrap_point, renew_login};
-use crate::client::connection::in_time;
+use crate::client::connection::{PgSession, in_time};
 use crate::client::passwords;
 use crate::conf::access_files;
 use crate::data::data_dir_removal;
@@ -222,6 +222,14 @@ async fn from_backup(
     }
     restore_configuration(installation)?;
     Ok(RestoreRecovery::FromCommand)
+}
+
+/// Fails if the recovery from a backup has gone beyond its target. `session`: with the recovered server.
+pub(crate) async fn check_recovery(bootstrap: &BootstrapConfig, session: &PgSession) -> Result<(), PgError> {
+    if bootstrap.method != BACKUP_METHOD || custom_method(bootstrap).is_some() {
+        return Ok(());
+    }
+    early_drop::check(session, &backup_engine::bootstrap_target(bootstrap)?, None).await
 }
 
 fn custom_program(

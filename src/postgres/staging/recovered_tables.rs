@@ -13,8 +13,9 @@ use pgherd_cluster::backup::RestorePhase;
 use pgherd_cluster::lost_tables::{RecoveredTables, TableSelection};
 
 use super::isolated_server::IsolatedServer;
-use super::staged_copy::{RestoreRequest, copy_files, discard, early_drop, free_bytes, while_there_is_room};
+use super::staged_copy::{RestoreRequest, copy_files, discard, free_bytes, while_there_is_room};
 use crate::PgError;
+use crate::backup::early_drop;
 use crate::client::connection::{CONNECT_LIMIT, PgSession, describe};
 use crate::installation::Installation;
 

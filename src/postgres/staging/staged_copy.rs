@@ -17,8 +17,8 @@ use pgherd_io::files::sync_parent;
 
 use super::isolated_server::{IsolatedServer, remove_runtime_files};
 use super::shared_tablespaces;
-use crate::backup::backup_engine;
 use crate::backup::backup_job::{NICENESS, RestoreJob, RestorePlace, RestorePurpose};
+use crate::backup::{backup_engine, early_drop};
 use crate::citus::restore::{IDLE_LIBRARY, detach_part, renew_login};
 use crate::client::connection::{self, PgSession};
 use crate::client::present_passwords;
@@ -33,7 +33,6 @@ use crate::processes::programs::Program;
 use crate::wal::skipped_timelines::reserve_timelines;
 use crate::{PgError, blocking, conf};
 
-pub(crate) mod early_drop;
 mod request;
 mod tablespaces;
 

@@ -253,10 +253,10 @@ async fn types_and_databases_come_back(cluster: &Cluster, count: u32) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_target_whose_next_commit_drops_a_database_is_refused() {
-    let mut cluster = Cluster::new(Store::Embedded, &[AgentKind::Pgherd], json!({"loop_wait": 1}));
+    let mut cluster = Cluster::new(Store::Embedded, &[AgentKind::Pgherd; 2], json!({"loop_wait": 1}));
     cluster.make_dir("repository");
     let backup = json!({"engine": "pgbackrest", "repository": cluster.path("repository")});
-    cluster.reconfigure(0, |config| config["backup"] = backup);
+    (0..2).for_each(|i| cluster.reconfigure(i, |config| config["backup"] = backup.clone()));
     cluster.start(0);
     cluster.until("the first backup", LONG, async || backups(&cluster, 0).await.len() == 1).await;
     // A target must be a second after the end of the backup.
@@ -278,4 +278,18 @@ async fn a_target_whose_next_commit_drops_a_database_is_refused() {
     }
     cluster.run_ctl(&["recover", "e2e", "--database", "shop", "--to", &advised]);
     assert_eq!(value_in(&cluster, 0, "shop_recovered", "TABLE t").await, "7");
+
+    let clone_to = |cluster: &mut Cluster, time: &str| {
+        cluster.reconfigure(1, |config| {
+            (config["scope"], config["bootstrap"]["method"]) = (json!("copy"), json!("backup"));
+            config["bootstrap"]["backup"] = json!({"stanza": "e2e", "to": time});
+        });
+        cluster.start(1);
+    };
+    clone_to(&mut cluster, &quiet);
+    cluster.wait_agent_ended(1, LONG).await;
+    assert!(cluster.count_in_log(1, &format!("--to '{advised}'")) > 0, "{}", cluster.dump());
+    clone_to(&mut cluster, &advised);
+    cluster.until("the clone", LONG, async || cluster.get(1, "/leader").await.is_some_and(|it| it.0 == 200)).await;
+    assert_eq!(value_in(&cluster, 1, "shop", "TABLE t").await, "7");
 }
