@@ -290,6 +290,11 @@ fn interrupted_commands_continue() {
         let sixth = text(&lab.set_up(6, &invitation));
         assert!(sixth.contains("this invitation is used up"), "{sixth}");
         lab.wait_healthy(0);
+        // The host without a server has taken the place when `leave` ends.
+        let servers = std::fs::read_to_string(lab.dir(0).join("servers")).unwrap();
+        let voter = (1..6).find(|host| servers.contains(&format!("{}:", address(*host)))).unwrap();
+        lab.succeeds(0, &["leave", CLUSTER, &name(voter), "--yes"]);
+        lab.succeeds(0, &["list", CLUSTER, "--check"]);
     });
 }
 

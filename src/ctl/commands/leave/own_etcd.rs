@@ -9,9 +9,12 @@ use crate::change::waiter::Waiter;
 use crate::gather::own_etcd::{self, EtcdAccess};
 use crate::{CtlError, Exit};
 use pgherd_cluster::ClusterView;
+use pgherd_cluster::etcd_state::{EtcdState, wanted_voters};
 
 /// How long the other hosts may take to remove the server. If it is the only one, they first start another.
 const REMOVAL_LIMIT: Duration = Duration::from_secs(60);
+/// How long a host without a server may take to become a voter in its place. That host may be off.
+const REPLACEMENT_LIMIT: Duration = Duration::from_secs(30);
 
 impl Removal<'_> {
     /// Messages may name a lost member by its replication slot. With that name, its host would stay.
@@ -65,9 +68,14 @@ impl Removal<'_> {
         if !Waiter::default().until_true(REMOVAL_LIMIT, async || etcd.has_no_surplus().await).await {
             return Err(unfinished(format!("the other hosts have not removed it in {} s", REMOVAL_LIMIT.as_secs())));
         }
-        let Some(mut state) = own_etcd::read(self.context).await else { return Ok(()) };
-        state.hosts.retain(|host| *name != host.name.as_str());
-        // With more hosts, another one is about to get a server.
-        state.dependence().filter(|_| state.hosts.len() == 2).map_or(Ok(()), |text| session.warn(&text))
+        let is_whole = |state: EtcdState| state.voters().count() >= wanted_voters(state.hosts.len());
+        Waiter::default().until_true(REPLACEMENT_LIMIT, async || self.other_hosts().await.is_none_or(is_whole)).await;
+        self.other_hosts().await.and_then(|state| state.dependence()).map_or(Ok(()), |text| session.warn(&text))
+    }
+
+    async fn other_hosts(&self) -> Option<EtcdState> {
+        let mut state = own_etcd::read(self.context).await?;
+        state.hosts.retain(|host| *self.name != *host.name);
+        Some(state)
     }
 }
