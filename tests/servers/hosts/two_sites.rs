@@ -58,6 +58,8 @@ fn the_runbooks_lead_through_a_cut_link_a_lost_site_and_its_return() {
         sites.follow(EAST, "data-centre-returns", "Proof", "CREATE TABLE");
         let operations = sites.succeeds(EAST, &["op", "list"]);
         assert!(operations.contains("switchover --site"), "{operations}");
+        sites.settle();
+        sites.type_in(EAST, "two_sites", "Switch", "No row was lost. Site east follows");
         sites.assert_all_rows();
     });
 }

@@ -52,7 +52,9 @@ pub fn with_sites_of(postgres: PathBuf, size: usize, has_backups: bool, test: im
         let create = |lab: &mut Lab, site: usize, args: &[String]| create_site(lab, site, size, has_backups, args);
         create(lab, EAST, &["init", CLUSTER, "--address", &network::address(0)].map(str::to_owned));
         let (checked_at, writer) = (Instant::now(), Writer::on_hosts(HOSTS + size, lab.password(0).trim()));
-        let invitation = lab.invitation(0, &["--site", "west", "--here", "east"]);
+        let page = pages::section("two_sites", "Create the second site");
+        let options = page.blocks()[0].strip_prefix("pgherdctl invite demo").unwrap();
+        let invitation = lab.invitation(0, &Vec::from_iter(options.split_whitespace()));
         lab.step("create the second site", 120, |lab| create(lab, WEST, &invitation));
         let mut sites = Sites { lab, line, writer, size, down: BTreeSet::new(), checked_at };
         sites.settle();
@@ -188,10 +190,13 @@ impl Sites<'_> {
         self.power_off(self.hosts(EAST));
     }
 
-    /// Runs the commands of a runbook's section in a terminal, and agrees to their question.
     pub fn follow(&self, site: usize, runbook: &str, heading: &str, wanted: &str) {
-        let (host, commands) =
-            (self.host(site), pages::section(&format!("runbooks/{runbook}"), heading).blocks().concat());
+        self.type_in(site, &format!("runbooks/{runbook}"), heading, wanted);
+    }
+
+    /// Runs the commands of a page's section in a terminal, and agrees to their question.
+    pub fn type_in(&self, site: usize, page: &str, heading: &str, wanted: &str) {
+        let (host, commands) = (self.host(site), pages::section(page, heading).blocks().concat());
         let (program, file) = (self.lab.programs.join("pgherdctl"), self.lab.dir(host).join("demo.yml"));
         let script =
             format!("set -e; pgherdctl() {{ {} -c {} \"$@\"; }}\n{commands}", program.display(), file.display());

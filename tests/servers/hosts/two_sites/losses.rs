@@ -110,7 +110,8 @@ fn a_site_that_had_no_power_follows_and_the_new_writer_has_backups() {
 fn a_site_that_was_cut_off_stops_and_keeps_its_commits() {
     with_sites(3, false, |sites| {
         sites.line.cut(true);
-        sites.succeeds(WEST, &TAKE_OVER);
+        sites.wait_for_text(WEST, &["list"], "site east has been silent");
+        sites.type_in(WEST, "two_sites", "Take over", "Site west accepts writes");
         let leader = sites.leader(EAST);
         sites.power_off([leader]);
         sites.wait_for_write(EAST);
