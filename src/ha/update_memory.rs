@@ -370,6 +370,10 @@ fn rewind_ended(cx: &mut Context<'_>, outcome: &TaskOutcome) {
             cx.warn(format!("Failed to rewind because the leader became unreachable: {why}"));
             if cx.instance().can_rewind {
                 hold(cx);
+                // The remote primary may never return. Until it does, whole data are started, and can be promoted.
+                if cx.in_standby_cluster() && cx.instance().unfinished.is_none() {
+                    cx.memory.rewind = RewindState::Check;
+                }
             } else {
                 // The rewind was interrupted: the control file no longer allows another try.
                 cx.memory.rewind = RewindState::Failed;

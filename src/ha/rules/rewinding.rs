@@ -10,7 +10,7 @@ use crate::memory::RewindState;
 use crate::reason::{Line, Reason};
 use crate::timeline_owner;
 use pgherd_cluster::backup::BackupSummary;
-use pgherd_cluster::{Member, Role, StopMode, Timeline, UnfinishedJob, Upstream};
+use pgherd_cluster::{Member, MemberReport, Role, StopMode, Timeline, UnfinishedJob, Upstream};
 
 /// How soon a member checks again whether the member before it is rewound.
 const RECHECK_MS: u64 = 1_000;
@@ -102,9 +102,10 @@ fn before_rewind_from_remote(cx: &mut Context<'_>) -> RuleResult {
             && (leader.is_streaming() || has_left_timeline)
     };
     let goes_first = |other: &Member| other.name != *cx.me() && (other.is_running() || other.name < *cx.me());
+    let is_copying = |other: &Member| other.name != *cx.me() && MemberReport::of(&other.data).copying.is_some();
     let waits = match view.leader_member() {
         Some(leader) => !has_followed(leader),
-        None => is_recently_unlocked(cx) && view.members.iter().any(goes_first),
+        None => view.members.iter().any(|other| is_copying(other) || (is_recently_unlocked(cx) && goes_first(other))),
     };
     if waits && !cx.has_lock() {
         cx.wake_within(RECHECK_MS);

@@ -1,7 +1,7 @@
 //! Tests of standby clusters.
 
 use super::*;
-use pgherd_cluster::{Callback, Divergence, StopMode, Upstream, UpstreamSlot};
+use pgherd_cluster::{Callback, Divergence, RewindOutcome, StopMode, UnfinishedJob, Upstream, UpstreamSlot};
 
 fn standby_of(document: serde_json::Value) -> impl FnOnce(&mut Observation) {
     move |seen| {
@@ -244,8 +244,35 @@ fn one_member_is_rewound_from_the_remote_primary_before_the_others() {
         ("the first of the stopped members", "a", free("stopped"), 0, true),
         ("a later one", "b", free("stopped"), 0, false),
         ("nobody has taken the key", "b", free("stopped"), 60_000, true),
+        (
+            "the first one is not done",
+            "b",
+            free("stopped").member_field("a", "copying", json!({"percent": 3})),
+            60_000,
+            false,
+        ),
     ] {
         assert_eq!(rewinds(me, view, free_ms), expected, "{case}");
+    }
+}
+
+#[test]
+fn whole_data_are_started_when_the_remote_primary_is_lost_before_their_rewind() {
+    for unfinished in [None, Some(UnfinishedJob::Rewind)] {
+        let mut leader = scenario("a", cluster().build()).stopped("shut down").with(standby_of(remote()));
+        (leader.memory.rewind, leader.seen.instance.unfinished) = (RewindState::Need, unfinished);
+        leader.seen.ended = Some(EndedTask {
+            task: Task::Rewind { leader: Upstream::default() },
+            outcome: TaskOutcome::Rewound(RewindOutcome::SourceLost("no answer".into())),
+            progress: None,
+        });
+        leader.seen.done.renewal = Some(LockOutcome::Kept);
+        leader.memory = leader.decide().memory;
+        (leader.seen.ended, leader.seen.now_ms) = (None, leader.seen.now_ms + 15_000);
+        leader.seen.done.divergence = Some(Divergence::Unknown("no answer".into()));
+        let decision = leader.decide();
+        let starts = matches!(task_of(&decision), Some(Task::Start { role: Role::StandbyLeader, .. }));
+        assert_eq!(starts, unfinished.is_none(), "{decision:?}");
     }
 }
 

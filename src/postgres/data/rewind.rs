@@ -4,6 +4,7 @@
 //! the programs.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,6 +33,7 @@ mod kept_wal;
 mod left_behind;
 mod missing;
 mod own_wal;
+mod passed_fork;
 
 use kept_wal::OpenSegments;
 pub(crate) use left_behind::before_clone;
@@ -154,6 +156,12 @@ fn own_history(installation: &Installation, timeline: Timeline) -> Vec<HistoryLi
     std::fs::read_to_string(path).map(|text| parse_history(&text)).unwrap_or_default()
 }
 
+/// The timeline of a stopped standby that PostgreSQL would not start on the timeline `latest`, because it has passed
+/// that fork. Blocks.
+pub(crate) fn timeline_beyond_fork(wal_dir: &Path, control: &ControlData) -> Option<Timeline> {
+    stopped_position(control).filter(|local| !passed_fork::files(wal_dir, local).is_empty()).map(|it| it.timeline)
+}
+
 /// Decides the case [`Comparison::ForkedAt`]: a former primary is consistent only if its shutdown checkpoint ends
 /// exactly where the leader's timeline begins. Then the leader has all of its WAL. An unknown end counts as diverged.
 pub fn after_shutdown(switch: Lsn, checkpoint_end: Option<Lsn>) -> Comparison {
@@ -161,7 +169,7 @@ pub fn after_shutdown(switch: Lsn, checkpoint_end: Option<Lsn>) -> Comparison {
 }
 
 /// Compares the local history with the leader's. If anything is uncertain, the result is [`Divergence::Unknown`], and
-/// the agent tries again.
+/// the agent tries again. Removes the history files that would keep consistent data from following.
 pub async fn check_divergence(installation: &Installation, leader: &Upstream) -> Divergence {
     match compare_with_leader(installation, leader).await {
         Ok(Comparison::Consistent) => Divergence::Consistent,
@@ -196,13 +204,18 @@ async fn compare_with_leader(installation: &Installation, leader: &Upstream) -> 
         );
         return Ok(Comparison::Diverged);
     }
-    Ok(match compare(&local, identity.timeline, &history) {
+    let comparison = match compare(&local, identity.timeline, &history) {
         Comparison::ForkedAt(switch) => {
             let end = waldump::checkpoint_end(installation, local.timeline, local.lsn).await;
             after_shutdown(switch, end)
         }
         settled => settled,
-    })
+    };
+    if comparison == Comparison::Consistent {
+        let wal_dir = installation.wal_dir();
+        blocking(move || passed_fork::remove(&wal_dir, &local)).await?;
+    }
+    Ok(comparison)
 }
 
 /// The local position: from the running standby, or from the control data of a stopped server.

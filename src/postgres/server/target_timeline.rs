@@ -17,10 +17,12 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 use crate::client::replication::parse_history;
+use crate::data::rewind::{check_divergence, timeline_beyond_fork};
+use crate::installation::Installation;
 use crate::wal::archive_reader::ArchiveReader;
 use crate::wal::wal_files::segment_timeline;
 use crate::{PgError, configured};
-use pgherd_cluster::{HistoryLine, Lsn, Timeline, Upstream};
+use pgherd_cluster::{ControlData, Divergence, HistoryLine, Lsn, Timeline, Upstream};
 
 use super::follow::timelines_of;
 use super::{ServerInner, blocking};
@@ -104,8 +106,11 @@ pub(super) async fn for_start(
     inner.known.lock().foreign_timeline = None;
     let installation = &inner.installation;
     let command = configured::value(installation, "restore_command", cancel).await?;
-    let Some(command) = command.filter(|command| !command.is_empty()) else { return Ok(None) };
     let (control, wal_dir) = (installation.control_data().await?, installation.wal_dir());
+    if let Some(own) = beyond_fork(installation, upstream, control.clone()).await? {
+        return Ok(Some(own));
+    }
+    let Some(command) = command.filter(|command| !command.is_empty()) else { return Ok(None) };
     let received = blocking(move || Ok(highest_of_segments(&wal_dir))).await?;
     let Some(own) = control.checkpoint_timeline.max(control.min_recovery_timeline).max(received) else {
         return Ok(None);
@@ -125,6 +130,22 @@ pub(super) async fn for_start(
              If a promoted copy writes to this archive, stop it"
         );
     }))
+}
+
+/// The own timeline of a standby that has passed the fork of a later one, unless a primary decides between the two.
+/// Without a primary, nothing can be rewound, and these data may have to be promoted.
+async fn beyond_fork(
+    installation: &Installation,
+    upstream: Option<&Upstream>,
+    control: ControlData,
+) -> Result<Option<Timeline>, PgError> {
+    let wal_dir = installation.wal_dir();
+    let own = blocking(move || Ok(timeline_beyond_fork(&wal_dir, &control))).await?;
+    let Some(upstream) = upstream.filter(|it| own.is_some() && it.host.is_some()) else { return Ok(own) };
+    Ok(match check_divergence(installation, upstream).await {
+        Divergence::Consistent | Divergence::Diverged => None,
+        Divergence::Unknown(_) => own,
+    })
 }
 
 /// Whether a timeline with this history has all WAL up to this position. Then it may be the cluster's own, with commits

@@ -368,3 +368,41 @@ async fn a_standby_cluster_becomes_one_of_two_sites_without_a_new_copy() {
     until(&both, "all rows in the old writer", || async { rows(&here, 0).await == Some(15) }).await;
     assert_eq!(there.sql(1, "SELECT pg_postmaster_start_time()").await.unwrap(), started);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_demoted_cluster_can_be_promoted_again_if_the_remote_primary_is_lost_before_the_rewind() {
+    let mut here = Cluster::new(Store::Embedded, &[AgentKind::Pgherd; 2], settings(json!({})));
+    here.make_dir("gate");
+    let (began, go) = (here.path("gate/began"), here.path("gate/go"));
+    let wait = format!("touch {}; until [ -e {} ]; do sleep 0.1; done", began.display(), go.display());
+    let script = format!("case \"$*\" in *source-server*) {wait};; esac; exec {}/pg_rewind \"$@\"", pg_bin().display());
+    let program = here.write_script("pg_rewind", &format!("#!/bin/sh\n{script}\n"));
+    for i in 0..2 {
+        here.reconfigure(i, |document| document["postgresql"]["bin_name"] = json!({"pg_rewind": program}));
+        here.start(i);
+    }
+    here.wait_healthy(LONG).await;
+    let leader = here.wait_leader(LONG, |_| true).await;
+    here.sql(leader, "CREATE TABLE t ()").await.unwrap();
+    let remote = json!({"standby_cluster": {"host": "127.0.0.1", "port": here.members[leader].pg_port}});
+    let mut there = Cluster::new(Store::Embedded, &[AgentKind::Pgherd], settings(remote));
+    there.start(0);
+    wait_standby_leader(&[&there, &here]).await;
+    there.run_ctl(&["promote-cluster", "--force"]);
+    insert(&here, leader, 10).await;
+    wait_rows(&[&here], 10).await;
+
+    here.patch_config(leader, &json!({"standby_cluster": {"host": "127.0.0.1", "port": there.members[0].pg_port}}))
+        .await;
+    until(&[&here, &there], "a rewind", || async { began.exists() }).await;
+    // A member fetches this file as soon as it asks the remote primary for WAL.
+    let history = "SELECT pg_read_file('pg_wal/00000002.history')";
+    let history = there.sql(0, history).await.unwrap().remove(0).remove(0).unwrap();
+    (0..2).for_each(|i| here.write(&format!("data-n{i}/pg_wal/00000002.history"), &history));
+    there.terminate_agent(0, LONG);
+    here.write("gate/go", "");
+    wait_standby_leader(&[&here]).await;
+    here.run_ctl(&["promote-cluster", "--force"]);
+    insert(&here, here.wait_leader(LONG, |_| true).await, 1).await;
+    wait_rows(&[&here], 11).await;
+}

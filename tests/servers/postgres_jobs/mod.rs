@@ -221,6 +221,26 @@ fn a_primary_that_was_shut_down_can_follow_its_successor() {
 }
 
 #[test]
+fn a_standby_with_the_history_of_another_timeline_2_follows_the_leaders() {
+    run(async {
+        let a = PostgresFixture::primary("a", "").await;
+        let (gone, b) = (PostgresFixture::standby("gone", &a).await, PostgresFixture::standby("b", &a).await);
+        let c = PostgresFixture::standby("c", &a).await;
+        gone.promote().await;
+        a.execute("CREATE TABLE t AS SELECT 7 AS i").await;
+        a.stop().await;
+        b.promote().await;
+        c.stop().await;
+        let history = |node: &PostgresFixture| node.installation.wal_dir().join("00000002.history");
+        std::fs::copy(history(&gone), history(&c)).unwrap();
+        assert_eq!(rewind::check_divergence(&c.installation, &b.upstream()).await, Divergence::Consistent);
+        c.follow(&b);
+        c.start().await;
+        b.wait_for(STREAMING, 1).await;
+    });
+}
+
+#[test]
 fn a_server_may_be_a_primary_unless_it_shows_that_it_is_none() {
     run(async {
         let a = PostgresFixture::primary("a", "").await;
