@@ -159,10 +159,12 @@ fn standing(
     }
 }
 
-/// Whether WAL that ends at `end` may continue the local one. More WAL on an earlier timeline was abandoned.
+/// Whether WAL that ends at `end` may continue the local one. More WAL on an earlier timeline was abandoned. So may the
+/// local WAL have been: a race compares the timelines, but with a key from the past there is none.
 fn is_ahead(cx: &Context<'_>, end: WalEnd, own: WalEnd) -> bool {
     let is_earlier = matches!((end.timeline, own.timeline), (Some(theirs), Some(own)) if theirs < own);
-    end.position > own.position && !is_earlier && !cx.was_discarded(end.timeline, end.position)
+    let is_later = cx.has_lock() && own.timeline.is_some() && end.timeline > own.timeline;
+    (end.position > own.position || is_later) && !is_earlier && !cx.was_discarded(end.timeline, end.position)
 }
 
 /// Whether this member has written the end of its WAL itself.

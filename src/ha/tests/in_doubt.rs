@@ -110,6 +110,7 @@ fn the_answers_of_the_members_decide_with_and_without_the_leader_key() {
         assert_eq!(outcome(cluster.unlocked().build(), seconds, answer), expected, "{case}, in a race");
     }
     assert_eq!(outcome(plain().build(), 1, standby(1, 2000)), Leads, "more WAL on an abandoned timeline");
+    assert_eq!(outcome(plain().build(), 1, standby(3, 900)), Refuses, "the local WAL was abandoned");
     let chosen = published(1008).unlocked().failover(None, Some("a")).build();
     assert_eq!(outcome(chosen, 1, standby(2, 2000)), Leads, "an operator has chosen these data");
 }
