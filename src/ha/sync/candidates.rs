@@ -23,6 +23,8 @@ pub(super) struct Candidate {
     pub(super) is_delayed: bool,
     /// It runs on the machine of this primary, so it is no second copy.
     pub(super) is_neighbour: bool,
+    /// By what the member reports, the WAL receiver with its name may be a namesake.
+    is_denied: bool,
 }
 
 /// Polls for standbys that report that they stream but that the primary does not count yet: a standby counts only after
@@ -104,7 +106,11 @@ fn streaming(cx: &Context<'_>) -> Vec<Candidate> {
         if tags.nosync() || cascades(cx, tags.replicatefrom()) || has_namesake || (is_delayed && await_replay) {
             continue;
         }
+        // A member reports a failure to connect only after a while. Until then, its slot or its word must vouch for it.
+        let lacks_slot = cx.settings().use_slots && sender.slot != Some(member.name.slot_name());
         found.push(Candidate {
+            is_denied: member.connecting_since().is_some()
+                || (lacks_slot && member.runs_pgherd() && !member.is_streaming()),
             name: member.name.clone(),
             sync_state: sender.sync_state.clone(),
             lsn,
@@ -150,9 +156,7 @@ pub(super) fn mark_ready(cx: &mut Context<'_>, candidates: &[Candidate], present
     for candidate in candidates {
         let name = candidate.name.to_lowercase();
         let has_everything = candidate.sync_state == state && candidate.lsn >= cx.memory.sync.confirmed_from;
-        // While the member reports that it cannot connect, the receiver may be a namesake.
-        let denies = view.member(candidate.name.as_str()).is_some_and(|member| member.connecting_since().is_some());
-        let confirms = cx.memory.sync.is_settled && has_everything && !denies;
+        let confirms = cx.memory.sync.is_settled && has_everything && !candidate.is_denied;
         let is_known = !is_quorum && !present.is_quorum && view.sync.matches(&candidate.name);
         if present.names.contains(&name) && (confirms || is_known) {
             cx.memory.sync.ready.insert(name);

@@ -87,6 +87,23 @@ fn a_member_that_cannot_connect_is_not_confirmed_by_a_receiver_with_its_name() {
 }
 
 #[test]
+fn a_receiver_is_confirmed_only_by_the_members_slot_or_word() {
+    for mode in MODES {
+        for (slot, state, is_confirmed) in
+            [(None, None, false), (Some("b"), None, true), (None, Some("streaming"), true)]
+        {
+            let mut it = scenario("a", ClusterBuilder::new(&["a", "b"]).build()).running(true);
+            (it.seen.settings.synchronous_mode, it.seen.done.renewal) = (mode, Some(LockOutcome::Kept));
+            monitor(&mut it).senders = vec![sender("b", slot)];
+            publish(&mut it, "pgherd", json!("0.1.0"));
+            publish(&mut it, "replication_state", json!(state));
+            run(&mut it, 6);
+            assert_eq!(it.memory.sync.ready.contains("b"), is_confirmed, "{mode:?}, {slot:?}, {state:?}");
+        }
+    }
+}
+
+#[test]
 fn a_name_does_not_count_while_it_has_a_namesake() {
     // The slot of the member, the change, and after how many seconds the name no longer counts.
     type Row = (&'static str, Option<&'static str>, fn(&mut Scenario), Option<u64>);
@@ -145,8 +162,8 @@ fn a_name_does_not_count_while_it_has_a_namesake() {
 #[test]
 fn a_new_agent_knows_a_namesake_by_the_members_word() {
     for (mode, is_strict) in MODES.into_iter().flat_map(|mode| [(mode, false), (mode, true)]) {
-        for (members_slot, use_slots, counts) in
-            [(Some("b"), true, false), (None, true, true), (Some("b"), false, true)]
+        for (members_slot, use_slots, named_and_voter) in
+            [(Some("b"), true, (false, false)), (None, true, (true, false)), (Some("b"), false, (true, true))]
         {
             let mut member = scenario("b", ClusterBuilder::new(&["a", "b"]).build()).running(false);
             member.seen.settings.synchronous_mode = mode;
@@ -161,11 +178,7 @@ fn a_new_agent_knows_a_namesake_by_the_members_word() {
             monitor(&mut it).senders = vec![sender("b", None)];
             run(&mut it, 10);
             let is_named = StandbyNames::parse(&monitor(&mut it).synchronous_standby_names).names.contains("b");
-            assert_eq!(
-                (is_named, !voters(&it).is_empty()),
-                (counts, counts),
-                "{mode:?}, {members_slot:?}, {use_slots}"
-            );
+            assert_eq!((is_named, !voters(&it).is_empty()), named_and_voter, "{mode:?}, {members_slot:?}, {use_slots}");
         }
     }
 }
