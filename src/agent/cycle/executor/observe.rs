@@ -11,7 +11,7 @@ use crate::shared_state::AgentState;
 use pgherd_cluster::{ClusterView, InstanceState, MemberName, Role, as_ms};
 use pgherd_config::dynamic::lease_margin;
 use pgherd_dcs::DcsError;
-use pgherd_ha::Snapshot;
+use pgherd_ha::{Snapshot, Task};
 use pgherd_postgres::Probe;
 
 use super::Executor;
@@ -156,9 +156,12 @@ impl Executor {
     }
 
     /// Stores changed addresses of the members for the next agent. While a task runs, the data directory may be
-    /// incomplete.
+    /// incomplete. But a primary that is turned into a standby must not wait: then only this record says that it has
+    /// created its timeline.
     pub(crate) fn store_member_urls(&mut self) {
-        if self.jobs.task().is_some() {
+        let starts_or_stops =
+            |task: &Task| matches!(task, Task::Start { .. } | Task::Restart { .. } | Task::Stop { .. });
+        if !self.jobs.task().is_none_or(|running| starts_or_stops(&running.task)) {
             return;
         }
         let stored = &self.stored_urls;
