@@ -436,7 +436,9 @@ fn record_takeover(cx: &mut Context<'_>, takeover: &mut Takeover, timeline: Time
     let Some((writable_ms, at_ms)) = takeover.writable else { return };
     let old = view.map_or(takeover.old_key.as_ref(), |view| view.member(takeover.from.as_ref()?));
     let ended = branch.map_or(Timeline(timeline.0.saturating_sub(1)), |branch| branch.timeline);
-    if takeover.is_resumed && is_of_other_site(cx, ended) {
+    // Without a position of any leader in the DCS, the cluster begins with this promotion, and nothing has failed.
+    let is_first = takeover.from.is_none() && takeover.last_lsn == Lsn::ZERO && !takeover.is_requested;
+    if is_first || (takeover.is_resumed && is_of_other_site(cx, ended)) {
         return;
     }
     let end = takeover.own_end.clone().or_else(|| LeadershipEnd::of(old?)).filter(|end| end.timeline == ended);

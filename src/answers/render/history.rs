@@ -52,7 +52,7 @@ impl Line<'_> {
         };
         let timeline = match (self.change(), self.fields[0].as_u64()) {
             (Some(change), _) => change.timeline.to_string(),
-            (None, Some(ended)) => next.unwrap_or(ended.saturating_add(1)).to_string(),
+            (None, Some(_)) => next.map_or_else(|| "unknown".to_owned(), |next| next.to_string()),
             (None, None) => ended,
         };
         let from = self.change().and_then(|change| change.from.as_ref()).map(|from| from.as_str()).or(self.old_leader);
@@ -152,7 +152,10 @@ pub fn as_pgherdctl(
                 Column::right("Lost WAL"),
             ];
             let next = view.lines.iter().skip(1).map(|line| line[0].as_u64());
-            let next = next.chain([view.present.map(|timeline| timeline.0.into())]);
+            // A takeover between two sites skips numbers.
+            let usual = view.lines.last().and_then(|line| line[0].as_u64()).filter(|_| view.site_changes.is_empty());
+            let last = view.present.map(|timeline| timeline.0.into()).or(usual.map(|ended| ended.saturating_add(1)));
+            let next = next.chain([last]);
             let rows = Vec::from_iter(lines.iter().zip(next).map(|(line, next)| line.row(next, zone)));
             let table = (!rows.is_empty()).then(|| pgherdctl::table(&columns, &rows, style));
             Vec::from_iter(table.into_iter().chain(of_sites)).join("\n")

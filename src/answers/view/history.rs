@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 
+use super::Mode;
 use pgherd_cluster::sites::{SiteChange, SiteRecord};
 use pgherd_cluster::{ClusterView, Operation, Operations, Timeline};
 
@@ -30,7 +31,8 @@ pub fn history(name: &str, cluster: &ClusterView) -> HistoryView {
     let with_origin = |change: SiteChange| (if change.to == here { &other.name } else { &here }.clone(), change);
     HistoryView {
         cluster: name.to_owned(),
-        present: cluster.reported_timeline(),
+        // The members of a standby cluster are on the timeline of the remote primary.
+        present: cluster.reported_timeline().filter(|_| !Mode::of(cluster.config_document()).is_standby_cluster),
         site_changes: agreed.changes.into_iter().map(with_origin).collect(),
         lines: raw.unwrap_or_default().iter().map(line).collect(),
     }
@@ -69,7 +71,19 @@ pub fn cause(operation: &Operation) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use pgherd_cluster::builder::ClusterBuilder;
     use pgherd_cluster::{Cause, History, LeaderChange};
+
+    #[test]
+    fn the_timeline_of_a_remote_primary_is_not_that_of_the_last_promotion() {
+        let present = |config: Value| {
+            let mut view = ClusterBuilder::new(&["a"]).member_field("a", "timeline", json!(9)).build();
+            view.history = Some(History { raw: json!([[1, 9, "r", "t", "a"]]) });
+            view.config.as_mut().unwrap().document = config.as_object().cloned();
+            history("demo", &view).present
+        };
+        assert_eq!([json!({}), json!({"standby_cluster": {"host": "far"}})].map(present), [Some(Timeline(9)), None]);
+    }
 
     #[test]
     fn a_line_is_explained_by_the_change_to_the_next_timeline() {
