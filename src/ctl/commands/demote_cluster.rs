@@ -14,7 +14,8 @@ use crate::plan::commits::Intent;
 use crate::{Context, CtlError, Exit};
 use pgherd_answers::view::{ClusterTiming, Demand, Mode};
 use pgherd_cluster::sites::SiteRecord;
-use pgherd_cluster::{ClusterView, MemberName, Role};
+use pgherd_cluster::symptoms::FailingStep;
+use pgherd_cluster::{ClusterView, MemberName, MemberReport, Role};
 
 /// Arguments of `demote-cluster`.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -260,7 +261,7 @@ async fn wait(
     direction: &Direction,
 ) -> Result<ClusterView, CtlError> {
     let timing = ClusterTiming::of(before);
-    let mut last_line = String::new();
+    let (mut last_line, mut is_warned) = (String::new(), false);
     let spinner = session.progress(&format!("waiting for the {}", direction.noun));
     let look = async || {
         let view = match session.load_after_request(&direction.unknown()).await {
@@ -274,11 +275,27 @@ async fn wait(
             session.message(&with_timestamp(session, &line))?;
         }
         last_line = line;
+        if let Some(failure) = failed_rewind(&view).filter(|_| direction.role == Role::StandbyLeader && !is_warned) {
+            is_warned = true;
+            session.warn(&format!(
+                "{failure}. If the remote primary is lost, this takes the demotion back: pgherdctl edit-config {} -s \
+                 standby_cluster=",
+                session.cluster
+            ))?;
+        }
         let error = CtlError::new(format!("The configuration is changed, but the {} takes too long", direction.noun));
         let next = "it continues in the background; see `list` and the leader's log";
         Ok(Look::NotYet(Err(error.with_exit(Exit::Unknown).next(next))))
     };
     session.waiter().until(timing.start_timeout + 2 * timing.ttl, look).await
+}
+
+/// The first member whose `pg_rewind` has failed, with its error.
+fn failed_rewind(view: &ClusterView) -> Option<String> {
+    view.members.iter().find_map(|member| {
+        let error = MemberReport::of(&member.data).last_errors.into_iter().find(|it| it.step == FailingStep::Rewind)?;
+        Some(format!("pg_rewind failed on {}: {}", member.name, error.message))
+    })
 }
 
 pub(crate) fn is_done(view: &ClusterView, previous: &MemberName, direction: &Direction) -> bool {

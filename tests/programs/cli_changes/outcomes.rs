@@ -131,3 +131,15 @@ async fn misspelled_names_get_a_suggestion() {
     let output = run(&cluster, "lst demo").await;
     assert!(output.exit == 2 && output.stderr.contains("'list'"), "{output:?}");
 }
+
+#[tokio::test]
+async fn a_demotion_names_a_failed_rewind_while_it_waits() {
+    let cluster = FakeCluster::healthy().await;
+    for setting in ["ttl", "loop_wait", "retry_timeout", "primary_start_timeout"] {
+        cluster.edit("config", setting, 0.into());
+    }
+    cluster.edit("members/pg2", "last_errors", json!([{"step": "rewind", "message": "Connection refused"}]));
+    let output = run(&cluster, "demote-cluster demo --host h --yes").await;
+    assert_eq!(output.exit, 8, "{output:?}");
+    assert_eq!(output.stderr.matches("pg_rewind failed on pg2: Connection refused").count(), 1, "{output:?}");
+}
