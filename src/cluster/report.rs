@@ -61,6 +61,9 @@ pub struct MemberReport {
     pub faulty_setting: Option<FaultySetting>,
     /// The progress of the copy that it makes, of another member or from a backup.
     pub copying: Option<CopyProgress>,
+    /// `pg_rewind` has begun to change its data, and has not completed that.
+    #[serde(rename = "half_rewound")]
+    pub is_half_rewound: bool,
     /// The state of the cluster's backups, from the member that makes them.
     pub backup: Option<BackupSummary>,
     /// The state of WAL archiving, if its server archives.
@@ -132,6 +135,7 @@ impl MemberReport {
             link_faults: instance.link_faults.clone(),
             faulty_setting: instance.faulty_setting.clone(),
             copying: instance.copying,
+            is_half_rewound: instance.unfinished == Some(super::UnfinishedJob::Rewind),
             archiving: instance.archiving,
             commit_wait: instance.commits.wait.clone(),
             apply_delay_ms: instance.monitor.as_ref().and_then(|monitor| monitor.apply_delay_ms),

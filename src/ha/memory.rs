@@ -160,6 +160,8 @@ pub struct StartMemory {
     pub is_fresh_clone: bool,
     /// When single-user crash recovery was last tried, monotonic; `None`: not since the last successful start.
     pub crash_recovery_tried_ms: Option<u64>,
+    /// That recovery was a standby's, so no other member has its checkpoint. Only a rewind or a clone removes it.
+    pub has_private_wal: bool,
     /// Since when the server is starting, monotonic.
     pub since_ms: Option<u64>,
     /// The start timeout that an operator's restart requested, in milliseconds.

@@ -257,7 +257,7 @@ lines! {
     WaitingForSyncRelease => "waiting for the primary to release us from synchronous standby",
     DuplicateTimeline => "postgres stays down because two leaders have created the same timeline with different WAL: reinitialize this member (pgherdctl reinit)",
     RewindPostponed => "pg_rewind is tried again soon; `pgherdctl events` tells why it could not run",
-    RewindAwaitsOther => "pg_rewind waits until the standby leader follows the remote primary, so that one member keeps whole data",
+    RewindAwaitsOther => "pg_rewind waits until another member is rewound, so that one of them has whole data if the remote primary is lost",
     RewindFailed => "postgres stays down because pg_rewind failed: reinitialize this member (pgherdctl reinit), set remove_data_directory_on_rewind_failure to have that done automatically, or fix the problem that pg_rewind reported and restart the agent",
     WaitingForNamed => "waiting for the member that the key `sync` names: it is probably restoring the cluster to an earlier point in time. If it does not return, continue with the data of this member by a manual failover (pgherdctl failover CLUSTER --candidate MEMBER)",
     WaitingForLeaderToBootstrap => "waiting for leader to bootstrap",

@@ -240,7 +240,7 @@ fn clone_ended(cx: &mut Context<'_>, from: &str, outcome: &TaskOutcome) {
     if *outcome == TaskOutcome::Done {
         cx.info(format!("bootstrapped {from}"));
         cx.memory.cluster.timeline_owner = None;
-        cx.memory.start.is_fresh_clone = true;
+        (cx.memory.start.is_fresh_clone, cx.memory.start.has_private_wal) = (true, false);
         cx.memory.start.hold_until_ms = None;
     } else {
         cx.error(format!("failed to bootstrap {from}"));
@@ -363,7 +363,7 @@ fn slots_copied(cx: &mut Context<'_>, leader: &Upstream, slots: &[WantedSlot], o
 fn rewind_ended(cx: &mut Context<'_>, outcome: &TaskOutcome) {
     match outcome {
         TaskOutcome::Rewound(RewindOutcome::Done) => {
-            cx.memory.rewind = RewindState::Success;
+            (cx.memory.rewind, cx.memory.start.has_private_wal) = (RewindState::Success, false);
             cx.memory.cluster.timeline_owner = None;
         }
         TaskOutcome::Rewound(RewindOutcome::SourceLost(why)) => {
@@ -371,7 +371,7 @@ fn rewind_ended(cx: &mut Context<'_>, outcome: &TaskOutcome) {
             if cx.instance().can_rewind {
                 hold(cx);
                 // The remote primary may never return. Until it does, whole data are started, and can be promoted.
-                if cx.in_standby_cluster() && cx.instance().unfinished.is_none() {
+                if cx.in_standby_cluster() && cx.instance().unfinished.is_none() && !cx.memory.start.has_private_wal {
                     cx.memory.rewind = RewindState::Check;
                 }
             } else {

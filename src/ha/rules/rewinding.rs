@@ -10,10 +10,12 @@ use crate::memory::RewindState;
 use crate::reason::{Line, Reason};
 use crate::timeline_owner;
 use pgherd_cluster::backup::BackupSummary;
-use pgherd_cluster::{Member, MemberReport, Role, StopMode, Timeline, UnfinishedJob, Upstream};
+use pgherd_cluster::{
+    ClusterView, Member, MemberReport, PostgresState, Role, StopMode, Timeline, UnfinishedJob, Upstream,
+};
 
 /// How soon a member checks again whether the member before it is rewound.
-const RECHECK_MS: u64 = 1_000;
+const RECHECK_MS: u64 = 2_000;
 
 /// Decides when something must be done before this server may stream.
 pub(crate) fn rewinding(cx: &mut Context<'_>) -> RuleResult {
@@ -77,13 +79,22 @@ fn rewind(cx: &mut Context<'_>, upstream: Upstream) -> RuleResult {
         && cx.instance().control.as_ref().is_some_and(|control| control.cluster_state == "in archive recovery");
     // Data that `pg_rewind` left incomplete must not be recovered on their own.
     let is_half = cx.instance().unfinished.is_some();
+    let may_wait = !is_half && !cx.memory.start.has_private_wal;
+    if cx.in_standby_cluster() && may_wait && cx.view().is_some_and(|view| awaits_other_member(cx, view)) {
+        // The remote primary may be lost before this member's turn.
+        cx.memory.rewind = RewindState::Check;
+        cx.wake_within(RECHECK_MS);
+        return Flow::end(Line::RewindAwaitsOther);
+    }
     if in_archive_recovery && !is_half && cx.memory.start.crash_recovery_tried_ms.is_none() {
-        cx.memory.start.crash_recovery_tried_ms = Some(cx.now());
+        (cx.memory.start.crash_recovery_tried_ms, cx.memory.start.has_private_wal) = (Some(cx.now()), true);
         cx.begin(Task::CrashRecovery);
         return Flow::end(Line::CrashRecovery);
     }
-    if cx.in_standby_cluster() && !is_half {
-        before_rewind_from_remote(cx)?;
+    // The remote primary may be on an earlier timeline than `/history` demands of a candidate.
+    let has_history = cx.view().is_some_and(|view| view.timeline_by_history().is_some());
+    if cx.in_standby_cluster() && cx.settings().check_timeline && has_history {
+        cx.step(Step::WriteHistory(json!([])));
     }
     let (has_taken_over, has_older_backup) = (is_keeper(cx), has_older_backup(cx) == Some(true));
     let is_synchronous = cx.is_sync_mode();
@@ -91,31 +102,29 @@ fn rewind(cx: &mut Context<'_>, upstream: Upstream) -> RuleResult {
     Flow::end(Reason::Rewinding { leader })
 }
 
-/// Nothing completes a rewind whose remote primary is lost. So one member goes first, and the others keep whole data
+/// Nothing completes a rewind whose remote primary is lost. So one member goes first, and another one keeps whole data
 /// with which the cluster can be promoted.
-fn before_rewind_from_remote(cx: &mut Context<'_>) -> RuleResult {
-    let Some(view) = cx.view() else { return PASS };
+fn awaits_other_member(cx: &Context<'_>, view: &ClusterView) -> bool {
+    let others = || view.members.iter().filter(|other| other.name != *cx.me());
+    let is_incomplete = |other: &Member| {
+        let report = MemberReport::of(&other.data);
+        report.is_half_rewound || report.copying.is_some() || other.state() == Some(PostgresState::CreatingReplica)
+    };
     let has_followed = |leader: &Member| {
         let has_left_timeline = leader.timeline().is_some_and(|theirs| Some(theirs) != own_timeline(cx));
         leader.is_running()
             && leader.role() == Some(Role::StandbyLeader)
             && (leader.is_streaming() || has_left_timeline)
     };
-    let goes_first = |other: &Member| other.name != *cx.me() && (other.is_running() || other.name < *cx.me());
-    let is_copying = |other: &Member| other.name != *cx.me() && MemberReport::of(&other.data).copying.is_some();
-    let waits = match view.leader_member() {
+    let goes_first = |other: &Member| other.is_running() || other.name < *cx.me();
+    match view.leader_member() {
+        Some(_) if cx.has_lock() => {
+            let is_empty = |other: &Member| other.role() == Some(Role::Uninitialized);
+            others().any(is_incomplete) && others().all(|other| is_incomplete(other) || is_empty(other))
+        }
         Some(leader) => !has_followed(leader),
-        None => view.members.iter().any(|other| is_copying(other) || (is_recently_unlocked(cx) && goes_first(other))),
-    };
-    if waits && !cx.has_lock() {
-        cx.wake_within(RECHECK_MS);
-        return Flow::end(Line::RewindAwaitsOther);
+        None => others().any(|other| is_incomplete(other) || (is_recently_unlocked(cx) && goes_first(other))),
     }
-    // The remote primary may be on an earlier timeline than `/history` demands of a candidate.
-    if cx.settings().check_timeline && view.timeline_by_history().is_some() {
-        cx.step(Step::WriteHistory(json!([])));
-    }
-    PASS
 }
 
 fn own_timeline(cx: &Context<'_>) -> Option<Timeline> {

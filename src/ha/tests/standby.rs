@@ -229,12 +229,17 @@ fn one_member_is_rewound_from_the_remote_primary_before_the_others() {
         let view = fields.into_iter().fold(cluster(), |view, (name, value)| view.member_field("a", name, value));
         view.member_field("a", "replication_state", json!(replication))
     };
+    let half = |names: &[&str]| {
+        names.iter().fold(cluster(), |view, name| view.member_field(name, "half_rewound", json!(true)))
+    };
     let free = |state: &str| {
         let view = cluster().with(|view| view.leader = None);
         ["a", "b", "c"].into_iter().fold(view, |view, name| view.member_field(name, "state", json!(state)))
     };
     for (case, me, view, free_ms, expected) in [
         ("the leader itself", "a", led("standby_leader", "stopped", 2, None), 0, true),
+        ("the leader, and one other member is whole", "a", half(&["b"]), 0, true),
+        ("the leader has the last whole data", "a", half(&["b", "c"]), 0, false),
         ("the leader has just won", "b", led("replica", "running", 2, Some("streaming")), 0, false),
         ("the leader has not compared yet", "b", led("standby_leader", "running", 2, None), 0, false),
         ("the leader is being rewound", "b", led("standby_leader", "stopped", 2, None), 0, false),
@@ -258,9 +263,10 @@ fn one_member_is_rewound_from_the_remote_primary_before_the_others() {
 
 #[test]
 fn whole_data_are_started_when_the_remote_primary_is_lost_before_their_rewind() {
-    for unfinished in [None, Some(UnfinishedJob::Rewind)] {
+    for (unfinished, has_private_wal) in [(None, false), (None, true), (Some(UnfinishedJob::Rewind), false)] {
         let mut leader = scenario("a", cluster().build()).stopped("shut down").with(standby_of(remote()));
         (leader.memory.rewind, leader.seen.instance.unfinished) = (RewindState::Need, unfinished);
+        leader.memory.start.has_private_wal = has_private_wal;
         leader.seen.ended = Some(EndedTask {
             task: Task::Rewind { leader: Upstream::default() },
             outcome: TaskOutcome::Rewound(RewindOutcome::SourceLost("no answer".into())),
@@ -272,7 +278,7 @@ fn whole_data_are_started_when_the_remote_primary_is_lost_before_their_rewind() 
         leader.seen.done.divergence = Some(Divergence::Unknown("no answer".into()));
         let decision = leader.decide();
         let starts = matches!(task_of(&decision), Some(Task::Start { role: Role::StandbyLeader, .. }));
-        assert_eq!(starts, unfinished.is_none(), "{decision:?}");
+        assert_eq!(starts, unfinished.is_none() && !has_private_wal, "{decision:?}");
     }
 }
 

@@ -156,3 +156,11 @@ fn even_seeds() {
 fn odd_seeds() {
     play_half(1);
 }
+
+/// A site returns from a power failure, and loses the writer while its members wait for their rewinds.
+#[test]
+fn no_standby_streams_after_its_recovery_in_single_user_mode() {
+    for seed in [2_979, 9_805] {
+        in_paused_time(play(seed)).unwrap_or_else(|failure| panic!("PAIR={seed}: {failure}"));
+    }
+}
