@@ -46,7 +46,7 @@ pub fn refusal(state: &SiteState, site: &str, kind: SiteOrderKind, cluster: &str
     let resume = |site| format!("site {site} is in maintenance mode; first run there: pgherdctl resume {cluster}");
     Some(match kind {
         _ if site != here && site != other => format!("the sites are {here} and {other}"),
-        _ if !own.leads => format!("{} is not the leader of site {here}", own.member),
+        _ if !own.leads => format!("{} no longer leads site {here}; repeat the command", own.member),
         _ if own.is_paused => resume(here),
         SiteOrderKind::HandOver if record.agreed.writer == site => format!("site {site} is the writer already"),
         SiteOrderKind::HandOver if site == here => format!("the order must go to the leader of site {other}"),

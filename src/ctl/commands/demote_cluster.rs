@@ -261,7 +261,7 @@ async fn wait(
     direction: &Direction,
 ) -> Result<ClusterView, CtlError> {
     let timing = ClusterTiming::of(before);
-    let (mut last_line, mut is_warned) = (String::new(), false);
+    let (mut last_line, mut is_warned, mut was_in_force) = (String::new(), false, false);
     let spinner = session.progress(&format!("waiting for the {}", direction.noun));
     let look = async || {
         let view = match session.load_after_request(&direction.unknown()).await {
@@ -275,6 +275,11 @@ async fn wait(
             session.message(&with_timestamp(session, &line))?;
         }
         last_line = line;
+        let is_in_force =
+            Mode::of(view.config_document()).is_standby_cluster == (direction.role == Role::StandbyLeader);
+        if std::mem::replace(&mut was_in_force, is_in_force) && !is_in_force {
+            return Err(CtlError::new(format!("another command has taken the {} back", direction.noun)));
+        }
         if let Some(failure) = failed_rewind(&view).filter(|_| direction.role == Role::StandbyLeader && !is_warned) {
             is_warned = true;
             session.warn(&format!(
