@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
+use pgherd_api::server_health::RepositoryReading;
 use pgherd_cluster::backup::{BackupKind, BackupState, BackupWork, RestorePhase};
 use pgherd_cluster::operations::order::{Order, OrderTerms};
 use pgherd_cluster::restore::RestorePoint;
@@ -41,7 +42,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The repository is read again after this time, because another member or an operator may have made a backup.
 const READ_INTERVAL: Duration = Duration::from_secs(300);
 
-/// While archiving fails, the repository is read after this time, because its backups may be gone, too.
+/// The same after a failed read, and while archiving fails, because the backups may be gone, too.
 const READ_INTERVAL_IN_DOUBT: Duration = Duration::from_secs(30);
 
 /// Orders the backups while this member leads, and caches the content of the repository.
@@ -290,7 +291,8 @@ impl Backups {
         }
         self.record_waiting_points(leads, stop).await;
         let fails = self.shared.read(|state| state.instance.archiving.is_some_and(|it| it.failures_in_row > 0));
-        let interval = if fails { READ_INTERVAL_IN_DOUBT } else { READ_INTERVAL };
+        let interval =
+            if fails || self.state.lock().published.problem.is_some() { READ_INTERVAL_IN_DOUBT } else { READ_INTERVAL };
         let must_read = {
             let command = self.server.installation().config().parameters.get("archive_command").cloned();
             let mut state = self.state.lock();
@@ -374,8 +376,11 @@ impl Backups {
             summary.is_unread |= may_lead && is_empty && !self.state.lock().checks.is_read;
             summary
         });
-        if self.shared.read(|state| state.backup != summary) {
-            self.shared.update(|state| state.backup = summary);
+        let read = self.state().filter(|state| state.backups.is_some() || state.problem.is_some());
+        let reading =
+            read.map(|it| RepositoryReading { last: summary.as_ref().and_then(|it| it.last), problem: it.problem });
+        if self.shared.read(|state| state.backup != summary || state.repository != reading) {
+            self.shared.update(|state| (state.backup, state.repository) = (summary, reading));
             self.shared.wake_loop();
         }
     }

@@ -9,6 +9,7 @@ use serde_json::{Map, Value};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::Instant;
 
+use pgherd_api::server_health::RepositoryReading;
 use pgherd_api::{FailsafeRefusal, FailsafeRequest, RoleState};
 use pgherd_cluster::backup::BackupSummary;
 use pgherd_cluster::citus::GroupsReport;
@@ -124,6 +125,8 @@ pub struct AgentState {
     pub wal_on_disk: Option<WalOnDisk>,
     /// Summary of the cluster's backups; `None` if none are configured.
     pub backup: Option<BackupSummary>,
+    /// What this member has last found in the backup repository.
+    pub repository: Option<RepositoryReading>,
     /// The commits of a primary at the last look, which may be later than the last cycle.
     pub commits: Commits,
     /// See [`pgherd_ha::are_names_overridden`].
@@ -219,6 +222,7 @@ impl SharedState {
             // Before the first cycle, the agent does not know whether there are data.
             wal_on_disk: Some(WalOnDisk { returns: true, ..WalOnDisk::default() }),
             backup: None,
+            repository: None,
             commits: Commits::default(),
             are_names_overridden: false,
             namesakes: Vec::new(),

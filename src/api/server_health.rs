@@ -106,6 +106,12 @@ pub struct ServerHealth {
     /// The parameters in any of its files that PostgreSQL rejects, each with its value and that file.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub rejected_parameters: BTreeMap<String, (String, String)>,
+    /// `None`: this member has no backups, has not read their repository yet, or its agent has an earlier version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub repository: Option<RepositoryReading>,
+    /// The values of `ALTER SYSTEM` that have no effect, because the agent passes these parameters on the command line.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub ignored_parameters: BTreeMap<String, String>,
     /// What has priority over the dynamic configuration on this member.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub overrides: Vec<SettingOverride>,
@@ -155,6 +161,15 @@ impl ServerHealth {
         let published = SettingsState::Applied { config, needs_restart: member.pending_restart() };
         self.settings_state.is_some_and(|state| state != published)
     }
+}
+
+/// What a member has last found in the backup repository. Only the leader publishes that in its key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RepositoryReading {
+    /// The end of the newest backup, in seconds since the epoch.
+    pub last: Option<i64>,
+    /// Why the member cannot use the repository.
+    pub problem: Option<String>,
 }
 
 /// How far an agent is with giving its settings to its server.

@@ -108,6 +108,7 @@ impl ServerHealthReader {
         Ok(ServerHealth {
             settings_state: Some(if self.settings_state() == before { before } else { SettingsState::Applying }),
             shares_passwords: self.passwords.are_shared(),
+            repository: self.shared.read(|state| state.repository.clone()),
             lacks_removed_wal: self.server.lacks_removed_wal(),
             ..health
         })
@@ -127,6 +128,7 @@ impl ServerHealthReader {
         let barred_roles = query::barred_roles(&session, &self.roles()).await.unwrap_or_default();
         let databases = query::open_databases(&session).await.unwrap_or_default();
         let mut health: ServerHealth = serde_json::from_value(health).map_err(|error| error.to_string())?;
+        health.ignored_parameters = query::ignored_parameters(&session).await.unwrap_or_default();
         let compared = self.passwords.compare(&session, &self.passwords.in_files()).await;
         health.agent_passwords = compared.map_err(|error| error.to_string())?;
         health.declared = self.declared(session, Arc::clone(&permit)).await;

@@ -189,22 +189,4 @@ mod tests {
         let found = member_findings(view, "a", &CheckLimits::default(), NOW);
         assert_eq!(worst(&found), Severity::Ok, "another Citus group has no leader: {found:?}");
     }
-
-    #[test]
-    fn all_members_must_see_the_same_backups() {
-        let (old, new) = (json!({"last": NOW - 3_600}), json!({"last": NOW - 60}));
-        for (leader, replica, blind) in [
-            (&old, &old, None),
-            (&new, &old, None),
-            (&old, &json!({"unread": true}), None),
-            (&old, &json!({}), Some("b")),
-            (&old, &json!({"last": 5}), Some("b")),
-            (&json!({}), &old, Some("a")),
-        ] {
-            let keys =
-                cluster().member_field("a", "backup", leader.clone()).member_field("b", "backup", replica.clone());
-            let found = found(keys, CheckLimits::default()).into_iter().find(|it| it.topic == "backup").unwrap();
-            assert_eq!(found.text.split_once("repository of ").map(|(_, names)| names), blind, "{found:?}");
-        }
-    }
 }

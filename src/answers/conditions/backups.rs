@@ -30,7 +30,7 @@ kinds! {
     BACKUP_FAILS = Kind::fault("backup").holds_up(Topic::Backup).alert("PgherdBackup");
     /// The last backup of the leader has failed, or it cannot read the repository. An earlier backup is still recent.
     BACKUP_ATTEMPT_FAILS = Kind::notice("backup");
-    /// The members do not see the same backups.
+    /// The members do not see the same backups, or a replica cannot use the repository.
     REPOSITORIES_DIFFER = Kind::notice("backup");
     /// No member makes backups, or none is known yet.
     BACKUP_UNKNOWN = Kind::doubt("backup");
@@ -61,7 +61,7 @@ pub(super) fn find(facts: &Facts<'_>, found: &mut Found) {
             .state("archive", text.as_deref().unwrap_or("no WAL is archived yet"))
             .value(archiving.ready_segments as f64);
     }
-    view.parts.iter().for_each(|part| repositories(facts, part, found));
+    repositories(facts, found);
     let list = facts.target().ctl("backup list", &[]);
     let Some(backup) = view.parts.iter().find_map(Part::newest_backup) else {
         // It is the leader that reports the backups.
@@ -110,16 +110,20 @@ fn archive(facts: &Facts<'_>, row: &Row, archiving: &Archiving, found: &mut Foun
     }
 }
 
-/// Finds the members that do not see a backup which another one has long seen.
-fn repositories(facts: &Facts<'_>, part: &Part, found: &mut Found) {
-    let summaries = part.rows.iter().filter_map(|row| Some((row.name.as_str(), row.report.backup.as_ref()?)));
-    let known = Vec::from_iter(summaries.filter(|(_, it)| !it.is_unread).map(|(name, summary)| (name, summary.last)));
-    if let Some((member, newest)) = known.iter().max_by_key(|(_, last)| *last)
-        && newest.is_some_and(|ended| facts.now.saturating_sub(ended) > SEEN_WITHIN_SECONDS)
-        && part.newest_backup().is_some_and(|backup| backup.alarm.is_none())
-        && let Some(blind) = some(known.iter().filter(|(_, last)| last < newest).map(|(name, _)| *name))
-    {
-        let text = format!("the last backup that {member} sees is not in the repository of {}", blind.join(", "));
-        found.raise(REPOSITORIES_DIFFER, text).within(part).say("mount the same directory on all hosts");
+/// Finds the replicas that cannot use the leader's repository, or do not see a backup which the leader has long seen.
+fn repositories(facts: &Facts<'_>, found: &mut Found) {
+    let Some((part, leader)) = facts.home().zip(facts.leader()) else { return };
+    let Some(newest) = part.newest_backup().filter(|it| it.alarm.is_none() && it.problem.is_none()) else { return };
+    let readings = facts.healths().filter_map(|(name, health)| Some((name, health.repository.as_ref()?)));
+    let is_long_there = newest.last.is_some_and(|ended| facts.now.saturating_sub(ended) > SEEN_WITHIN_SECONDS);
+    for (name, reading) in readings.filter(|(name, _)| *name != leader) {
+        if let Some(problem) = reading.problem.as_deref() {
+            let text = format!("{name} cannot use the repository, so it could not archive WAL as the leader");
+            let repair = of_archive_error(name, problem).unwrap_or_else(|| facts.view.log_step(name));
+            found.raise(REPOSITORIES_DIFFER, text).on(name).because(Some(problem)).next(repair);
+        } else if is_long_there && reading.last < newest.last {
+            let text = format!("the last backup that {leader} sees is not in the repository of {name}");
+            found.raise(REPOSITORIES_DIFFER, text).on(name).say("mount the same directory on all hosts");
+        }
     }
 }

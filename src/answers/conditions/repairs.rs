@@ -103,6 +103,9 @@ fn of_error(facts: &Facts<'_>, part: &Part, row: &Row, error: &str) -> Option<St
         match facts.servers {
             // The server says the same of a role that has expired.
             None => target.ctl("explain", &[]),
+            Some(_) if row.report.turns_away.as_deref() == Some(error) => Runbook::ConnectionsRefused
+                .step()
+                .lead("give the superuser the password of the members' files again, with ALTER ROLE"),
             Some(_) => wrong_password("that role"),
         }
     } else if has("too many clients") || has("connection slots are reserved") {
@@ -124,6 +127,9 @@ pub(super) fn of_archive_error(member: &str, error: &str) -> Option<Step> {
     if error.contains("Permission denied") {
         let files = format!("the repository, and the directory DATA_DIR.pgbackrest on {member},");
         return Some(Step::say(format!("give {files} back to the user of PostgreSQL, with chown -R")));
+    }
+    if error.contains("nice: ") && error.ends_with("No such file or directory") {
+        return Some(Step::say(format!("install that program on {member}")));
     }
     let (_, stanza) = error.split_once("stop file exists for ")?;
     let stanza = stanza.strip_prefix("stanza ").and_then(|it| it.split(' ').next()).map(|it| format!("--stanza={it}"));

@@ -10,7 +10,7 @@ use super::kind::{Kind, kinds};
 use super::repairs::removal_from_file;
 use crate::answers::{all_of, any_of};
 use crate::view::unusable::{has_loaded, is_of_other_version, postgres_parameters, unusable_settings};
-use crate::view::{Part, Step, Survey, agent, server_version};
+use crate::view::{Part, Step, Survey, agent, server_version, sql_name};
 use pgherd_cluster::tags::as_boolish;
 use pgherd_config::by_role::{PARAMETERS, SettingsRole, keys_in, pending_after_role_change, split_parameter};
 use pgherd_config::{Finding, merge};
@@ -30,7 +30,7 @@ kinds! {
     PARAMETER_REJECTED = Kind::notice("settings").critical();
     /// The configuration file of a member has an error, so that its agent would not start again.
     FILE_INVALID = Kind::risk("settings");
-    /// The members ignore or adjust a setting of the dynamic configuration.
+    /// The members ignore or adjust a setting of the dynamic configuration, or of `ALTER SYSTEM`.
     SETTING_UNUSABLE = Kind::risk("settings");
     /// PostgreSQL settings differ between the members.
     SETTINGS_DIFFER = Kind::notice("settings").metric(false);
@@ -55,6 +55,7 @@ pub(super) fn find(facts: &Facts<'_>, found: &mut Found) {
         let text = format!("the configuration file of {name} has an error, and its agent would not start again");
         found.raise(FILE_INVALID, text).say(format!("correct what `pgherd --validate-config FILE` names on {name}"));
     }
+    ignored(facts, found);
     differences(facts, found);
     read_only(facts, found);
     clocks(facts, found);
@@ -119,6 +120,18 @@ fn parameters(facts: &Facts<'_>, found: &mut Found) {
                 Some(own) => facts.target().ctl("reload", &[]).lead(format!("correct it in {}, and run", own.origin)),
                 None => facts.target().undo().lead("correct it; if it was the last change"),
             });
+        }
+    }
+}
+
+fn ignored(facts: &Facts<'_>, found: &mut Found) {
+    let mut seen = BTreeSet::new();
+    for (member, health) in facts.healths() {
+        for (name, value) in health.ignored_parameters.iter().filter(|(name, _)| seen.insert(*name)) {
+            let text = format!("ALTER SYSTEM SET {name} has no effect on {member}: all members need the same value");
+            let step = facts.target().ctl("edit-config", &["-p", &format!("{name}={value}")]);
+            let reset = facts.target().sql_on(member, &[&format!("ALTER SYSTEM RESET {}", sql_name(name))]);
+            found.raise(SETTING_UNUSABLE, text).next(step).next(reset.lead("if that value is not wanted"));
         }
     }
 }

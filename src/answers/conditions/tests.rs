@@ -131,6 +131,35 @@ fn a_healthy_cluster_is_calm_also_while_a_member_copies() {
 }
 
 #[test]
+fn a_default_that_only_one_site_has_written_is_no_difference() {
+    let [.., row] = rows().into_iter().find(|[code, ..]| code == "SITE_SETTINGS_DIFFER").unwrap();
+    let names_it = |seconds: u32| {
+        let changes = format!("{row} & config.postgresql.parameters.archive_timeout={seconds}");
+        with_facts(&changes, Groups::Plain, |facts, _| json!(Health::of(facts).all_findings()))
+            .to_string()
+            .contains("archive_timeout")
+    };
+    assert_eq!([60, 61].map(names_it), [false, true]);
+}
+
+#[test]
+fn all_members_must_see_the_same_backups() {
+    let (old, new) = (NOW - 3_600, NOW - 60);
+    for (of_leader, of_replica, differs) in [
+        (old, format!("{{last: {old}}}"), false),
+        (new, format!("{{last: {old}}}"), false),
+        (old, "null".to_owned(), false),
+        (old, "{}".to_owned(), true),
+        (old, "{last: 5}".to_owned(), true),
+        (new, format!("{{last: {new}, problem: denied}}"), true),
+    ] {
+        let changes = format!("a.key.backup.last={of_leader} & b.server.repository={of_replica}");
+        let is_raised = |facts: &Facts<'_>| Health::of(facts).all().any(|it| it.kind.code == "REPOSITORIES_DIFFER");
+        assert_eq!(with_facts(&changes, Groups::Plain, |facts, _| is_raised(facts)), differs, "{changes}");
+    }
+}
+
+#[test]
 fn a_lost_host_has_one_step() {
     let next = with_facts("c=null & etcd=VVv", Groups::Plain, |facts, survey| {
         explain_facts(facts, survey, &Question::Leader).next

@@ -500,6 +500,16 @@ pub async fn overridden_parameters(client: &Client) -> Result<Vec<[String; 3]>, 
     rows.iter().map(|row| Ok([row.try_get(0)?, row.try_get(1)?, row.try_get(2)?])).collect()
 }
 
+/// Returns the numbers of `ALTER SYSTEM` that the command line overrides, and that differ from the agent's.
+pub async fn ignored_parameters(client: &Client) -> Result<BTreeMap<String, String>, Error> {
+    const QUERY: &str = "SELECT s.name, f.setting FROM pg_catalog.pg_file_settings f \
+           JOIN pg_catalog.pg_settings s ON s.name = pg_catalog.lower(f.name) \
+         WHERE f.sourcefile LIKE '%/postgresql.auto.conf' AND s.source = 'command line' AND s.name LIKE 'max%' \
+           AND NOT EXISTS (SELECT FROM pg_catalog.pg_file_settings own WHERE own.name = s.name \
+             AND own.setting = f.setting AND own.sourcefile = pg_catalog.current_setting('config_file'))";
+    client.query_typed(QUERY, &[]).await?.iter().map(|row| Ok((row.try_get(0)?, row.try_get(1)?))).collect()
+}
+
 /// Returns a digest of `pg_hba.conf`, and its errors. With one, a reload ignores the file, and a start fails.
 pub async fn access_file(client: &Client) -> Result<(String, Vec<String>), Error> {
     const QUERY: &str = "SELECT pg_catalog.encode(pg_catalog.sha256(\

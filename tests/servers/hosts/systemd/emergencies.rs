@@ -144,6 +144,11 @@ const EMERGENCIES: &[(&str, &[Act])] = &[
         On(0, "sql \"ALTER ROLE replicator PASSWORD 'other'\"; sql 'SELECT pg_terminate_backend(pid) FROM pg_stat_replication'"),
         Page("replica-behind", "password authentication failed", "Its password is not accepted", &[]),
     ]),
+    ("the superuser's password is changed in PostgreSQL", &[
+        On(0, "sql \"ALTER ROLE postgres PASSWORD 'forgotten'\""),
+        On(2, "until pgherdctl explain | grep 'runbook connections-refused'; do sleep 1; done"),
+        Page("connections-refused", "password authentication failed", "The superuser's password is not accepted", &[]),
+    ]),
     ("a query holds up the replay", &[
         On(0, "pgherdctl edit-config -y -p max_standby_streaming_delay=-1; sql 'CREATE TABLE held ()'"),
         On(1, "until sql 'TABLE held'; do sleep 1; done; sql 'TABLE held; SELECT pg_sleep(300)' >/dev/null 2>&1 &"),
@@ -248,6 +253,12 @@ const EMERGENCIES: &[(&str, &[Act])] = &[
     ("ALTER SYSTEM overrides a change", &[
         On(1, "sql 'ALTER SYSTEM SET work_mem = 99'; sql 'SELECT pg_reload_conf()'"),
         Follow("edit-config -y -p work_mem=5MB", "by ALTER SYSTEM", "pgherdctl psql"),
+    ]),
+    ("ALTER SYSTEM raises a limit that all members share", &[
+        On(0, "sql 'ALTER SYSTEM SET max_connections = 333'; sql 'SELECT pg_reload_conf()'"),
+        On(0, "sleep 10; ! pgherdctl doctor | grep 'wait for a restart'"),
+        Follow("doctor", "has no effect on host1", "pgherdctl edit-config"), Follow("doctor", "wait for a restart", "pgherdctl roll"),
+        On(0, "sql 'SHOW max_connections' | grep -x 333; sql 'ALTER SYSTEM RESET max_connections'"),
     ]),
     ("the leader's agent is stopped in maintenance mode", &[
         On(0, "pgherdctl pause --wait"), On(0, STOP_AGENT), Follow("explain", "has no leader", START_AGENT),

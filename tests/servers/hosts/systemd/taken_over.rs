@@ -13,7 +13,12 @@ fn it_repairs_a_promoted_replica_and_returns_from_its_backups() {
         create(&hosts, "--data-dir /var/lib/postgresql/*/main --backup /mnt/backups --yes");
         let verifier = "SELECT rolpassword FROM pg_authid WHERE rolname = 'postgres'";
         let before = hosts.sql(0, verifier);
-        hosts.succeeds(0, "pgherdctl backup create");
+        hosts.succeeds(0, "pgherdctl backup create; ! pgherdctl op list | grep failover");
+
+        hosts.succeeds(2, "mv /usr/bin/pgbackrest /root; systemctl restart pgherd@demo");
+        hosts.until(0, "pgherdctl doctor | grep 'install that program on host3'");
+        hosts.succeeds(2, "mv /root/pgbackrest /usr/bin; systemctl restart pgherd@demo");
+        hosts.wait_healthy(0);
 
         // The replica archives a history file before its agent stops it.
         hosts.succeeds(1, "pgherdctl pause --wait; pgherdctl psql -m host2 -- -Xc 'SELECT pg_promote()'");
