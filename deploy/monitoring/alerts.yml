@@ -664,7 +664,7 @@ groups:
     for: 5m
     labels: {code: REPOSITORIES_DIFFER}
     annotations:
-      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The members do not see the same backups."
+      summary: "{{ $labels.scope }}{{ with $labels.member }}, {{ . }}{{ end }}: The members do not see the same backups, or a replica cannot use the repository."
       runbook: pgherdctl runbook backups-fail
       runbook_url: file:///usr/share/doc/pgherd/book/runbooks/backups-fail.html
   - alert: PgherdCondition

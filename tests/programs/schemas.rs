@@ -17,7 +17,7 @@ pub(crate) fn check(words: &[&str], stdout: &str) {
     if is_theirs || after.iter().any(|word| ["-w", "-W", "--help"].contains(word)) {
         return;
     }
-    if asks("json") && after.contains(&"events") {
+    if asks("json") && after.contains(&"events") && !after.contains(&"--report") {
         // One document per line.
         for line in stdout.lines() {
             validate(&serde_json::from_str(line).unwrap()).unwrap_or_else(|why| panic!("{words:?}: {why}: {line}"));

@@ -39,7 +39,7 @@ pub struct RecoverArgs {
     /// Copy this whole database; with --table or --schema, the database that has them, if the cluster has several
     #[arg(long, value_name = "DATABASE", conflicts_with = "dbname")]
     pub database: Option<String>,
-    /// The same as --database with --table or --schema
+    /// Look for --table or --schema in this database
     #[arg(long, hide = true, value_name = "DATABASE")]
     pub dbname: Option<String>,
     /// Restore target.

@@ -60,13 +60,17 @@ async fn commands_that_show_data_support_every_format() {
 }
 
 #[tokio::test]
-async fn only_topology_draws_graphs() {
+async fn list_draws_what_topology_draws() {
     let cli = InProcessCli::new();
     cli.import("healthy");
+    let tree = run(&cli, "list --tree").await.stdout;
+    assert_eq!(tree, run(&cli, "topology").await.stdout);
+    assert_ne!(tree, run(&cli, "list").await.stdout);
     for (format, start) in [("svg", "<svg "), ("dot", "digraph "), ("mermaid", "flowchart ")] {
         let drawn = run(&cli, &format!("topology -f {format}")).await;
         assert!(drawn.exit == 0 && drawn.stdout.starts_with(start), "{drawn:?}");
         assert!(["pg1", "pg2", "pg3"].iter().all(|name| drawn.stdout.contains(name)), "{drawn:?}");
+        assert_eq!(run(&cli, &format!("list --graph {format}")).await.stdout, drawn.stdout);
         let refused = run(&cli, &format!("list -f {format}")).await;
         assert!(refused.exit == 2 && refused.stdout.is_empty() && refused.stderr.contains(format), "{refused:?}");
         let words = ["patronictl", "-c", "ctl.yml", "topology", "-f", format].map(str::to_owned);

@@ -77,6 +77,8 @@ async fn each_answer_is_also_a_document() {
         ("explain demo", "Explanation"),
         ("explain demo leader --at 2024-01-31T16:00:20Z", "PastExplanation"),
         ("forecast demo", "Forecast"),
+        ("explain demo failover", "Explanation"),
+        ("events demo --report --since 2024-01-31T16:00Z --until 2024-01-31T16:01Z", "Incident"),
         ("check demo", "Check"),
         ("op list demo", "OperationList"),
         ("incident demo --since 2024-01-31T16:00Z --until 2024-01-31T16:01Z", "Incident"),
@@ -209,7 +211,7 @@ async fn an_incident_contains_the_log_of_postgresql() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let path = file.path().to_str().unwrap();
     let args =
-        ["incident", "--since", "2024-01-31 16:00", "--until", "2024-01-31 16:01", "--timeout", "1", "--html", path];
+        ["events", "--since", "2024-01-31 16:00", "--until", "2024-01-31 16:01", "--timeout", "1", "--html", path];
     let report = async |log: FakeResponse| {
         let cluster = failed_over().await;
         // With the clock of one member there is nothing to correct, so the request has exactly these times.

@@ -185,6 +185,8 @@ async fn outages_of_the_leader_end_with_their_advice() {
     cluster.run_ctl(&["pause", "--wait"]);
     // The key of the leader still says that its server runs.
     let server = cluster.server_processes(cluster.wait_leader(LONG, |_| true).await);
+    // For a slow server, its agent repeats an answer of the last two seconds.
+    tokio::time::sleep(Duration::from_secs(2)).await;
     server.iter().for_each(|pid| signal(*pid, "STOP"));
     let found = conditions(&cluster, "check");
     wait_named(&cluster, leader::LEADER_DOWN, "its server does not answer");
