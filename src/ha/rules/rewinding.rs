@@ -84,7 +84,12 @@ fn rewind(cx: &mut Context<'_>, upstream: Upstream) -> RuleResult {
         // The remote primary may be lost before this member's turn.
         cx.memory.rewind = RewindState::Check;
         cx.wake_within(RECHECK_MS);
-        return Flow::end(Line::RewindAwaitsOther);
+        if !cx.has_lock() {
+            return Flow::end(Line::RewindAwaitsOther);
+        }
+        // The others may have to copy from this server, so it must run.
+        cx.info(Line::RewindAwaitsOther.as_str());
+        return PASS;
     }
     if in_archive_recovery && !is_half && cx.memory.start.crash_recovery_tried_ms.is_none() {
         (cx.memory.start.crash_recovery_tried_ms, cx.memory.start.has_private_wal) = (Some(cx.now()), true);
@@ -120,7 +125,7 @@ fn awaits_other_member(cx: &Context<'_>, view: &ClusterView) -> bool {
     match view.leader_member() {
         Some(_) if cx.has_lock() => {
             let is_empty = |other: &Member| other.role() == Some(Role::Uninitialized);
-            others().any(is_incomplete) && others().all(|other| is_incomplete(other) || is_empty(other))
+            others().next().is_some() && others().all(|other| is_incomplete(other) || is_empty(other))
         }
         Some(leader) => !has_followed(leader),
         None => others().any(|other| is_incomplete(other) || (is_recently_unlocked(cx) && goes_first(other))),

@@ -232,6 +232,7 @@ fn one_member_is_rewound_from_the_remote_primary_before_the_others() {
     let half = |names: &[&str]| {
         names.iter().fold(cluster(), |view, name| view.member_field(name, "half_rewound", json!(true)))
     };
+    let alone = || ClusterBuilder::new(&["a", "b"]);
     let free = |state: &str| {
         let view = cluster().with(|view| view.leader = None);
         ["a", "b", "c"].into_iter().fold(view, |view, name| view.member_field(name, "state", json!(state)))
@@ -240,6 +241,8 @@ fn one_member_is_rewound_from_the_remote_primary_before_the_others() {
         ("the leader itself", "a", led("standby_leader", "stopped", 2, None), 0, true),
         ("the leader, and one other member is whole", "a", half(&["b"]), 0, true),
         ("the leader has the last whole data", "a", half(&["b", "c"]), 0, false),
+        ("the other data are set aside", "a", half(&["b"]).member_field("c", "role", json!("uninitialized")), 0, false),
+        ("the only other member is empty", "a", alone().member_field("b", "role", json!("uninitialized")), 0, false),
         ("the leader has just won", "b", led("replica", "running", 2, Some("streaming")), 0, false),
         ("the leader has not compared yet", "b", led("standby_leader", "running", 2, None), 0, false),
         ("the leader is being rewound", "b", led("standby_leader", "stopped", 2, None), 0, false),
