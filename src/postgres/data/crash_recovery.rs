@@ -11,15 +11,10 @@ use crate::PgError;
 use crate::installation::Installation;
 use crate::processes::leftovers;
 use crate::processes::process::{PidFileOwner, pid_file_owner};
-use crate::wal::archive;
 
-/// Runs crash recovery. Archives the finished segments first, because this data directory's own history is not archived
-/// afterwards.
+/// Runs crash recovery. It does not use the archive, which may hang while the cluster waits for this member: the
+/// finished segments stay marked as ready, for the server or for the rewind.
 pub async fn crash_recovery(installation: &Installation, cancel: &CancellationToken) -> Result<(), PgError> {
-    if let Err(PgError::Cancelled) = archive::archive_ready_segments(installation, cancel).await {
-        return Err(PgError::Cancelled);
-    }
-    delete_archived_marks(installation);
     let opts = fs::read_to_string(installation.data_dir().join("postmaster.opts")).unwrap_or_else(|error| {
         tracing::error!(%error, "Error when reading postmaster.opts");
         String::new()
@@ -29,7 +24,7 @@ pub async fn crash_recovery(installation: &Installation, cancel: &CancellationTo
         .arg("--single")
         .arg("-D")
         .arg(installation.data_dir().display().to_string());
-    for (name, value) in single_user_options(&opts) {
+    for (name, value) in single_user_options(&opts, installation.tools_version().await?) {
         program = program.arg("-c").arg(format!("{name}={value}"));
     }
     if let Some(pid) = stale_lock_holder(&installation.data_dir()) {
@@ -57,8 +52,9 @@ fn stale_lock_holder(data_dir: &Path) -> Option<i32> {
 }
 
 /// The options of the last start, because recovery needs the same settings. Archiving stays on, which keeps its state
-/// files, but the command always fails.
-fn single_user_options(opts: &str) -> BTreeMap<String, String> {
+/// files, but the command always fails. The checkpoint at the end removes no segment, because `pg_rewind` needs the WAL
+/// back to the point of divergence.
+fn single_user_options(opts: &str, major: u32) -> BTreeMap<String, String> {
     let mut options: BTreeMap<String, String> = opts
         .trim_end()
         .split("\" \"")
@@ -67,19 +63,9 @@ fn single_user_options(opts: &str) -> BTreeMap<String, String> {
         .collect();
     options.insert("archive_mode".to_owned(), "on".to_owned());
     options.insert("archive_command".to_owned(), "false".to_owned());
+    let keep = if major >= 130_000 { "wal_keep_size" } else { "wal_keep_segments" };
+    options.insert(keep.to_owned(), i32::MAX.to_string());
     options
-}
-
-/// Deletes the marks of archived segments. PostgreSQL would recycle these segments at the end of the recovery, but
-/// `pg_rewind` needs the WAL back to the point of divergence. Marks of segments that are not archived yet stay.
-fn delete_archived_marks(installation: &Installation) {
-    let directory = installation.wal_dir().join("archive_status");
-    for entry in fs::read_dir(&directory).into_iter().flatten().flatten() {
-        let is_done = entry.path().extension().is_some_and(|extension| extension == "done");
-        if is_done && let Err(error) = fs::remove_file(entry.path()) {
-            tracing::warn!("Unable to remove {}: {error}", entry.path().display());
-        }
-    }
 }
 
 #[cfg(test)]
@@ -113,12 +99,12 @@ mod tests {
     fn options_come_from_the_last_start() {
         let opts = "/usr/lib/postgresql/15/bin/postgres \"-D\" \"/data\" \"--config-file=/data/postgresql.conf\" \
                     \"--max_connections=100\" \"--cluster_name=a b\"\n";
-        let options = single_user_options(opts);
+        let options = single_user_options(opts, 150_000);
         assert_eq!(options["max_connections"], "100");
         assert_eq!(options["cluster_name"], "a b");
         assert_eq!(options["config-file"], "/data/postgresql.conf");
         assert_eq!((options["archive_mode"].as_str(), options["archive_command"].as_str()), ("on", "false"));
-        assert_eq!(options.len(), 5);
-        assert_eq!(single_user_options("").len(), 2);
+        assert_eq!(options.len(), 6);
+        assert!(single_user_options("", 120_000).keys().eq(["archive_command", "archive_mode", "wal_keep_segments"]));
     }
 }

@@ -13,6 +13,7 @@ use tokio::time::{Instant, timeout};
 use crate::backup::backup_engine;
 use crate::client::connection::ConnectionFailure;
 use crate::client::query;
+use crate::wal::abandoned_segments;
 use crate::wal::archive_gap::archives_to_repository;
 use crate::wal::wal_files::{is_segment, segment_timeline};
 use pgherd_cluster::archiving::{ConsecutiveFailures, WalRate};
@@ -101,9 +102,15 @@ async fn measure(
         let known = inner.known.lock();
         (known.timeline.filter(|_| known.replayed.is_none()), known.archiving)
     };
-    let files = blocking(move || Ok(measure_wal_dir(&wal_dir, written))).await.ok()?;
-    let files = files.inspect_err(|error| tracing::debug!("pg_wal could not be read: {error}")).ok()?;
     let is_failing = archiver.last_failed > archiver.last_archived;
+    let look = move || {
+        if is_failing && written.is_some() {
+            abandoned_segments::mark_archived(&wal_dir);
+        }
+        Ok(measure_wal_dir(&wal_dir, written))
+    };
+    let files = blocking(look).await.ok()?;
+    let files = files.inspect_err(|error| tracing::debug!("pg_wal could not be read: {error}")).ok()?;
     let elapsed = as_ms(began.elapsed());
     let pace = pace.at(elapsed, archiver.position.0).filter(|pace| *pace > 0);
     let archiving = Archiving {

@@ -123,12 +123,9 @@ pub(super) async fn follow(inner: &Arc<ServerInner>, upstream: Option<&Upstream>
     let (recovery, _) = wanted(inner, upstream)?;
     if let Some(upstream) = upstream {
         let (params, path) = (inner.installation.replication_params(upstream), inner.installation.pgpass());
-        let config = inner.installation.config();
-        let has_script = upstream.member.is_some() && config.backup.is_some();
+        let (config, source) = (inner.installation.config(), upstream.clone());
         blocking(move || {
-            if has_script {
-                wal_fetch::prefer_stream(&config.data_dir);
-            }
+            wal_fetch::prefer_stream(&config, &source);
             params.write_pgpass(&path)
         })
         .await?;

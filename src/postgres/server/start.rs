@@ -16,6 +16,7 @@ use crate::data::{data_dir, data_dir_removal, mounts, promotion, unfinished};
 use crate::processes::process::{self, PidFile, PidFileOwner, Postmaster, PostmasterCommand};
 use crate::processes::process_tree;
 use crate::wal::skipped_timelines::release_timelines;
+use crate::wal::wal_fetch;
 use crate::{PgError, Recovery, StartOutcome, StartPlan, StopMode, StopPlan, version};
 use pgherd_cluster::{PendingValue, PostgresState, Role};
 use pgherd_io::spawn;
@@ -341,6 +342,7 @@ fn recovery_settings(
         Recovery::Standby(upstream) => {
             if let Some(upstream) = upstream {
                 inner.installation.replication_params(upstream).write_pgpass(&inner.installation.pgpass())?;
+                wal_fetch::prefer_stream(&inner.installation.config(), upstream);
             }
             let passfile = inner.installation.pgpass().display().to_string();
             Ok((

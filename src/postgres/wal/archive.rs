@@ -1,10 +1,12 @@
-//! Runs a server's `archive_command` in its place, for its remaining WAL segments before they are rewound or deleted.
+//! Runs a server's `archive_command` in its place, for its remaining WAL segments before they are rewound.
 
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
+
+use pgherd_cluster::ArchiveNeed;
 
 use super::wal_files::is_segment;
 use crate::installation::Installation;
@@ -13,7 +15,7 @@ use crate::processes::programs::Program;
 use crate::{PgError, configured};
 
 /// Time limit for one segment. An archive that hangs must not keep a member out of its cluster.
-const SEGMENT_LIMIT: Duration = Duration::from_secs(300);
+const SEGMENT_LIMIT: Duration = ArchiveNeed::Likely.patience();
 
 /// Archives all finished segments that are marked as ready, in order, with the server's own `archive_command`. Does
 /// nothing if archiving is off. Logs the first segment that cannot be archived, and stops there.
@@ -100,7 +102,8 @@ async fn archive_command(installation: &Installation, cancel: &CancellationToken
     Ok(command.filter(|command| !command.is_empty() && command != "(disabled)"))
 }
 
-/// The segments that are marked as ready and exist, in order. Includes the last, partial segments of old timelines.
+/// The segments that are marked as ready and exist, in order. The partial segments of old timelines come last, because
+/// the archive refuses one if another member was promoted in the same segment.
 pub(crate) fn ready_segments(wal_dir: &Path) -> Vec<String> {
     let entries = fs::read_dir(wal_dir.join("archive_status")).into_iter().flatten().flatten();
     let mut found: Vec<String> = entries
@@ -108,7 +111,7 @@ pub(crate) fn ready_segments(wal_dir: &Path) -> Vec<String> {
         .filter(|name| is_segment(name.strip_suffix(".partial").unwrap_or(name)))
         .filter(|name| wal_dir.join(name).is_file())
         .collect();
-    found.sort();
+    found.sort_by_key(|name| (name.ends_with(".partial"), name.clone()));
     found
 }
 
@@ -155,7 +158,7 @@ mod tests {
     fn only_existing_segments_are_ready() {
         let root = tempfile::tempdir().unwrap();
         fs::create_dir(root.path().join("archive_status")).unwrap();
-        let ready = ["000000010000000000000003", "000000010000000000000002", "000000010000000000000004.partial"];
+        let ready = ["000000010000000000000003", "000000010000000000000002", "000000010000000000000001.partial"];
         for name in ready {
             fs::write(root.path().join(name), "").unwrap();
             fs::write(root.path().join("archive_status").join(format!("{name}.ready")), "").unwrap();

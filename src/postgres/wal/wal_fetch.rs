@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use pgherd_cluster::{ArchiveNeed, HistoryLine, Timeline};
+use pgherd_cluster::{ArchiveNeed, HistoryLine, Timeline, Upstream};
 use pgherd_config::PostgresConfig;
 use pgherd_config::backup::{BackupConfig, shell_quote};
 use pgherd_io::clock::since_boot;
@@ -77,19 +77,24 @@ fn delivering_file(data_dir: &str) -> String {
     format!("{}/archive-delivers", BackupConfig::directory(data_dir))
 }
 
-/// Path of the copy of `/proc/uptime` from the last change of the upstream.
+/// Path of the copy of `/proc/uptime` from the last call of [`prefer_stream`].
 fn following_file(data_dir: &str) -> String {
     format!("{}/following-since", BackupConfig::directory(data_dir))
 }
 
-/// Tells the script that the standby is about to get a member as its upstream. Blocks. After a failure, the standby
+/// Tells the script whether the standby is about to get a member as its upstream. Blocks. After a failure, the standby
 /// only streams later.
-pub(crate) fn prefer_stream(data_dir: &str) {
-    let _ = fs::read("/proc/uptime").and_then(|now| fs::write(following_file(data_dir), now));
+pub(crate) fn prefer_stream(config: &PostgresConfig, upstream: &Upstream) {
+    let file = following_file(&config.data_dir);
+    let _ = match config.backup.is_some() && upstream.member.is_some() {
+        true => fs::read("/proc/uptime").and_then(|now| fs::write(file, now)),
+        false => fs::remove_file(file),
+    };
 }
 
 fn text(data_dir: &str, backup: &BackupConfig) -> String {
     let following = shell_quote(&following_file(data_dir));
+    let label = shell_quote(&format!("{data_dir}/backup_label"));
     let delivering = shell_quote(&delivering_file(data_dir));
     // Each has the name of a file of WAL, and the seconds since the boot at its request.
     let [missing, local] = ["history-missing", "segment-local"]
@@ -116,9 +121,11 @@ fn text(data_dir: &str, backup: &BackupConfig) -> String {
          # The time since the boot is read without a process.\n\
          IFS=. read -r now _ </proc/uptime\n\
          is_recent() {{ [ \"$now\" -ge \"$1\" ] && [ \"$now\" -le $(($1 + {STREAM_FIRST_SECONDS})) ]; }} 2>/dev/null\n\
+         # A backup needs the archive for its start.\n\
+         can_stream() {{ [ -e {following} ] && {{ [ ! -e {label} ] || grep -q 'METHOD: pg_rewind' {label}; }}; }}\n\
          # A standby with a new upstream tries that first.\n\
          case \"$need $2\" in ' pg_wal/'*)\n\
-         if IFS=. read -r since _ 2>/dev/null <{following} && is_recent \"$since\"; then exit 1; fi\n\
+         if IFS=. read -r since _ 2>/dev/null <{following} && is_recent \"$since\" && can_stream; then exit 1; fi\n\
          esac\n\
          case \"$need $1 $2\" in\n\
          *' 00000001.history '*) exit 1 ;;\n\
@@ -150,6 +157,8 @@ fn text(data_dir: &str, backup: &BackupConfig) -> String {
          limit={limit}\n\
          if [ \"$need\" = {unlikely} ] && [ ! -e {delivering} ]; then limit={usual}; fi\n\
          if [ \"$need\" = {none} ]; then limit={shortest}; fi\n\
+         # Commits may be waiting for a standby that follows a member, and a history file is small.\n\
+         case \"$need $1\" in ' '*.history) ! can_stream || [ -e {delivering} ] || limit={usual} ;; esac\n\
          fetch \"$limit\" \"$1\" \"$2\"\n\
          case \"$status $1\" in '1 '*.history) echo \"$1 $now\" 2>/dev/null >{missing} ;; esac\n\
          case \"$status $1\" in *.history) ;; '0 '*) touch {delivering} ;; *) rm -f {delivering} ;; esac\n\
@@ -373,17 +382,37 @@ mod tests {
     }
 
     #[test]
+    fn a_standby_that_follows_a_member_waits_briefly_for_a_history() {
+        let cases = [(Some("a"), "00000002.history"), (Some("a"), "0001"), (None, "00000002.history")];
+        let requests = cases.map(|(member, name)| {
+            let root = tempfile::tempdir().unwrap();
+            let config = settings(root.path(), &format!("exec sleep {}", PROMOTION_LIMIT.as_secs() + 2));
+            write(&config.data_dir, config.backup.as_ref().unwrap()).unwrap();
+            prefer_stream(&config, &Upstream { member: member.map(Into::into), ..Upstream::default() });
+            let script = BackupConfig::fetch_script(&config.data_dir);
+            (root, Command::new("sh").args([&script, name, "x"]).spawn().unwrap())
+        });
+        assert_eq!(requests.map(|(_root, mut request)| request.wait().unwrap().code()), [137, 0, 0].map(Some));
+    }
+
+    #[test]
     fn a_standby_tries_a_new_upstream_first() {
         let root = tempfile::tempdir().unwrap();
-        let data_dir = settings(root.path(), "").data_dir;
+        let config = settings(root.path(), "");
+        let (data_dir, upstream) = (&config.data_dir, Upstream { member: Some("a".into()), ..Upstream::default() });
         // A busy machine may start the script too late.
         let is_spared = || {
-            prefer_stream(&data_dir);
+            prefer_stream(&config, &upstream);
             fetch(root.path(), "exit 0").0 == Some(1)
         };
-        assert!((0..10).any(|_| is_spared()));
+        let label = Path::new(data_dir).join("backup_label");
+        for (method, expected) in [(Some("pg_rewind"), true), (Some("streamed"), false), (None, true)] {
+            let _ = fs::remove_file(&label);
+            method.iter().for_each(|method| fs::write(&label, format!("BACKUP METHOD: {method}\n")).unwrap());
+            assert_eq!((0..10).any(|_| is_spared()), expected, "{method:?}");
+        }
         for (case, text) in [("long ago", "0.10 0.10\n"), ("before a reboot", "9999999999.00 1.00\n"), ("empty", "")] {
-            fs::write(following_file(&data_dir), text).unwrap();
+            fs::write(following_file(data_dir), text).unwrap();
             assert_eq!(fetch(root.path(), "exit 0").0, Some(0), "{case}");
         }
         fs::write(promotion::marker_path(Path::new(&data_dir)), "1 1\n").unwrap();

@@ -386,16 +386,17 @@ fn a_crashed_server_is_recovered_archived_and_rewound() {
         let a = PostgresFixture::primary("a", "").await;
         let archive = a.path("archive");
         std::fs::create_dir(&archive).unwrap();
-        a.configure(&format!(
-            "archive_mode = on\narchive_command = 'test ! -e {0}/stop && cp %p {0}/%f'",
-            archive.display()
-        ));
+        let settings =
+            format!("archive_mode = on\narchive_command = 'test ! -e {0}/stop && cp %p {0}/%f'", archive.display());
+        a.configure(&settings);
         a.stop().await;
         a.start().await;
         let b = PostgresFixture::standby("b", &a).await;
         a.wait_for(STREAMING, 1).await;
         b.promote().await;
         b.execute("CHECKPOINT").await;
+        a.execute("CREATE TABLE archived (); SELECT pg_switch_wal()").await;
+        a.wait_for("SELECT count(*) FROM pg_ls_archive_statusdir() WHERE name ~ 'ready$'", 0).await;
         std::fs::write(archive.join("stop"), "").unwrap();
         a.execute("CREATE TABLE t AS SELECT generate_series(1, 1000) AS i").await;
         a.execute("SELECT pg_switch_wal(); INSERT INTO t VALUES (0)").await;
@@ -405,12 +406,18 @@ fn a_crashed_server_is_recovered_archived_and_rewound() {
 
         let archived = || std::fs::read_dir(&archive).unwrap().count();
         std::fs::remove_file(archive.join("stop")).unwrap();
-        let before = archived();
+        let marks = || {
+            let files = std::fs::read_dir(a.installation.wal_dir().join("archive_status")).unwrap();
+            std::collections::BTreeSet::from_iter(files.map(|file| file.unwrap().file_name()))
+        };
+        let (before, marked) = (archived(), marks());
+        a.configure(&format!("{settings}\nwal_keep_size = 0"));
         crash_recovery::crash_recovery(&a.installation, &no_cancel()).await.unwrap();
-        assert!(archived() > before, "the waiting segment was not archived");
+        assert_eq!((archived(), marks()), (before, marked), "the recovery has archived, marked or removed segments");
         assert_eq!(a.installation.control_data().await.unwrap().cluster_state, "shut down");
         assert_eq!(rewind::check_divergence(&a.installation, &b.upstream()).await, Divergence::Diverged);
         assert_eq!(rewind::rewind(&a.installation, &b.upstream(), &no_cancel()).await, RewindOutcome::Done);
+        assert_eq!(archived(), before + 1, "the waiting segment was not archived");
     });
 }
 

@@ -3,6 +3,7 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
+use std::time::Duration;
 
 use pgherd::cluster::{FollowChange, Role, StopMode, Timeline};
 use pgherd::config::PostgresConfig;
@@ -99,7 +100,7 @@ fn a_promotion_advances_only_while_the_archive_answers() {
         node.configure(false, |config| restore_with(config, command.to_owned())).await;
         node.start(Recovery::Standby(None)).await;
         node.server.reserve_timelines(&Vec::from_iter((2..1000).map(Timeline))).await.unwrap();
-        assert!(!node.server.promote(std::time::Duration::ZERO, &no_cancel()).await.unwrap());
+        assert!(!node.server.promote(Duration::ZERO, &no_cancel()).await.unwrap());
         let first = node.until("the promotion", |seen| seen.archive_progress.is_some()).await.archive_progress;
         node.until("an answer", |seen| seen.archive_progress > first).await;
 
@@ -183,5 +184,35 @@ fn no_start_follows_the_timeline_of_a_promoted_copy() {
             b.text("SELECT count(*) || current_setting('recovery_target_timeline') FROM public.t").await,
             "6latest"
         );
+    });
+}
+
+/// Patroni's crash recovery leaves such a mark, and the archive has the segment from another member.
+#[test]
+fn an_abandoned_segment_does_not_stop_the_archiver() {
+    run(async {
+        let archive = tempfile::tempdir().unwrap();
+        let node = PostgresFixture::primary("a", |config| {
+            write_archive(config, archive.path());
+            let copy = format!("test ! -e {0}/%f && cp %p {0}/%f", archive.path().display());
+            config.parameters.insert("archive_command".to_owned(), copy);
+        })
+        .await;
+        stop(&node, StopMode::Fast).await;
+        node.start(Recovery::Standby(None)).await;
+        promote(&node).await;
+        let fork = "SELECT '00000001' || substr(pg_walfile_name(pg_last_wal_replay_lsn()), 9)";
+        let abandoned = node.text(fork).await;
+        fs::File::create(node.data(&format!("pg_wal/{abandoned}"))).unwrap().set_len(16 << 20).unwrap();
+        fs::write(archive.path().join(&abandoned), "of another member").unwrap();
+        fs::write(node.data(&format!("pg_wal/archive_status/{abandoned}.ready")), "").unwrap();
+        let switch = "SELECT pg_walfile_name(pg_switch_wal()) FROM pg_create_restore_point('any')";
+        let (later, mut wait) = (node.text(switch).await, Wait::at_most(2 * TIMEOUT).every(Duration::from_secs(1)));
+        while !archive.path().join(&later).exists() {
+            node.probe().await;
+            node.text(switch).await;
+            assert!(wait.pause().await, "{later} is not archived");
+        }
+        assert_ne!(node.text("SELECT failed_count::text FROM pg_stat_archiver").await, "0");
     });
 }
