@@ -20,6 +20,8 @@ pub(crate) enum Vacancy {
         member: MemberName,
         version: u32,
     },
+    /// The server of this member is on its way back, and may have more WAL than all that run.
+    Returning(MemberName),
     /// No member can take over by itself.
     Stuck,
     /// One of these members is about to take over.
@@ -39,7 +41,8 @@ impl Vacancy {
             Self::Upgrade { member: view.sync.leader.clone().unwrap_or_default(), version: upgrade.version }
         } else {
             let (_, turns) = succession(survey, &ForecastInput { view, settings: &survey.settings, answers: &answers });
-            turns.into_iter().next().map_or(Self::Stuck, Self::Election)
+            let without_election = || returning(survey).map_or(Self::Stuck, Self::Returning);
+            turns.into_iter().next().map_or_else(without_election, Self::Election)
         }
     }
 
@@ -51,6 +54,7 @@ impl Vacancy {
             Self::Upgrade { member, version } => {
                 format!(": {member} was being upgraded to PostgreSQL {version}, and does not lead")
             }
+            Self::Returning(member) => format!("; {member} is starting, and may have commits that the others lack"),
             Self::Stuck => ", and no member can take over by itself".to_owned(),
             Self::Election(next) => format!("; {} is about to take over", any_of(next)),
         };
@@ -63,7 +67,8 @@ impl Vacancy {
             Self::Failsafe(primary) => Some(Step::say(format!("check the connection between {primary} and the DCS"))),
             Self::Paused => Some(target.ctl("resume", &[])),
             Self::Upgrade { .. } => Some(way_back(target)),
-            Self::Stuck => failover_by_hand(survey, target),
+            Self::Returning(member) => failover_by_hand(survey, target, Some(member)),
+            Self::Stuck => failover_by_hand(survey, target, None),
             Self::Election(_) => Some(target.ctl("wait", &["--for", "leader"])),
         }
     }
@@ -74,7 +79,25 @@ pub(super) fn way_back(target: Target<'_>) -> Step {
     target.ctl("upgrade", &["--back"]).remark("continues with the old version")
 }
 
-fn failover_by_hand(survey: &Survey, target: Target<'_>) -> Option<Step> {
+/// A member that may lead when its server has started, and whose WAL may end after that of each running server.
+fn returning(survey: &Survey) -> Option<MemberName> {
+    let answers = survey.answers();
+    let running = answers.values().filter_map(|answer| match answer {
+        PeerAnswer::Answered { timeline, position, .. } => Some((*timeline, *position)),
+        PeerAnswer::Returning { .. } | PeerAnswer::Unverified(_) | PeerAnswer::Unreachable(_) => None,
+    });
+    let furthest = running.max();
+    let may_have_more = |answer: &PeerAnswer| match answer {
+        PeerAnswer::Returning { wal, tags } => {
+            !tags.nofailover() && wal.end.is_none_or(|end| Some((wal.timeline, end)) > furthest)
+        }
+        PeerAnswer::Answered { .. } | PeerAnswer::Unverified(_) | PeerAnswer::Unreachable(_) => false,
+    };
+    answers.iter().find(|(_, answer)| may_have_more(answer)).map(|(name, _)| name.clone())
+}
+
+/// `awaited`: the member of [`Vacancy::Returning`].
+fn failover_by_hand(survey: &Survey, target: Target<'_>, awaited: Option<&MemberName>) -> Option<Step> {
     let (members, answers) = (&survey.view.members, survey.answers());
     if members.iter().any(|member| survey.status(&member.name).and_then(advice).is_some()) {
         return None;
@@ -98,5 +121,9 @@ fn failover_by_hand(survey: &Survey, target: Target<'_>) -> Option<Step> {
     let sync = &survey.view.sync;
     let force = (!sync.is_empty() && !sync.matches(best)).then_some("--force");
     let arguments = Vec::from_iter(["--candidate", best].into_iter().chain(force));
-    Some(target.ctl("failover", &arguments).remark("may lose rows; no other candidate has more WAL"))
+    let failover = target.ctl("failover", &arguments);
+    Some(match awaited {
+        Some(name) => failover.lead(format!("wait for {name}; only if it does not start")).remark("may lose rows"),
+        None => failover.remark("may lose rows; no other candidate has more WAL"),
+    })
 }

@@ -129,9 +129,15 @@ pub async fn wal_end(installation: &Installation, control: &ControlData) -> Opti
         // The server was promoted after its last checkpoint. The result would be the end of the old timeline.
         return None;
     }
+    end_after(installation, timeline, control.checkpoint).await
+}
+
+/// The end of the last complete record of this timeline that begins at `start` or later. `None`: there is none, or it
+/// cannot be determined.
+pub(crate) async fn end_after(installation: &Installation, timeline: Timeline, start: Lsn) -> Option<Lsn> {
     let program =
         installation.tool("pg_waldump").in_c_locale().env("PGDATA", installation.data_dir().display().to_string());
-    let program = program.args(["--quiet", "-t", &timeline.to_string(), "-s", &control.checkpoint.to_string()]);
+    let program = program.args(["--quiet", "-t", &timeline.to_string(), "-s", &start.to_string()]);
     let finished = program.limit(LIMIT).run(&CancellationToken::new()).await.ok()?;
     let last = last_record_lsn(&finished.stderr)?;
     if let Some(end) = invalid_record_lsn(&finished.stderr).filter(|end| *end > last) {

@@ -3,10 +3,13 @@
 use std::fs;
 use std::process::Command;
 
-use pgherd::cluster::{InstanceState, StopMode, Timeline};
+use nix::sys::signal::Signal;
+use pgherd::cluster::{InstanceState, Lsn, StopMode, Timeline};
+use pgherd::postgres::processes::process_tree;
 use pgherd::postgres::{Postgres, Recovery, StartOutcome, StopPlan};
 
 use crate::postgres_server::fixture::{PostgresFixture, TIMEOUT, no_cancel};
+use crate::support::postgres;
 use crate::support::prerequisites::postgres_programs;
 use crate::support::unprivileged::run;
 use crate::support::wait::Wait;
@@ -141,5 +144,24 @@ fn no_client_holds_up_a_standby_that_is_needed() {
         let _client = hold(CONFLICTS[0]).await;
         assert!(standby.server.promote(TIMEOUT, &no_cancel()).await.unwrap());
         idle.batch_execute("INSERT INTO public.t (b) VALUES (1)").await.expect("a session without a transaction stays");
+    });
+}
+
+#[test]
+fn the_wal_of_a_primary_that_is_lost_before_its_first_checkpoint_is_read_to_its_end() {
+    run(async {
+        let primary = PostgresFixture::primary("a", |_| {}).await;
+        let node = PostgresFixture::standby("b", &primary, |_| {}).await;
+        let checkpointer =
+            node.text("SELECT pid::text FROM pg_stat_activity WHERE backend_type = 'checkpointer'").await;
+        assert!(process_tree::signal(checkpointer.parse().unwrap(), Signal::SIGSTOP));
+        assert!(node.server.promote(TIMEOUT, &no_cancel()).await.unwrap());
+        node.execute("CREATE TABLE public.t AS SELECT generate_series(1, 1000)").await;
+        let written: Lsn = node.text("SELECT pg_current_wal_flush_lsn()::text").await.parse().unwrap();
+        postgres::kill(node.server.installation());
+        let seen = node.until("the end of the WAL", |seen| seen.wal_on_disk.is_some_and(|it| it.end.is_some())).await;
+        let wal = seen.wal_on_disk.unwrap();
+        assert_eq!(seen.control.unwrap().checkpoint_timeline, Some(Timeline(1)));
+        assert!(wal.timeline == Some(Timeline(2)) && wal.end >= Some(written), "{wal:?}, but {written} is written");
     });
 }

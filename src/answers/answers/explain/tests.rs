@@ -259,6 +259,24 @@ fn a_failover_by_hand_is_proposed_to_the_running_server_with_the_most_wal() {
     assert!(explanation.reasons.contains(&"c cannot lead: its server is stopped".to_owned()), "{explanation:?}");
 }
 
+#[test]
+fn a_starting_server_with_more_wal_comes_before_a_failover_by_hand() {
+    for (wal, is_awaited) in [
+        (json!({"returns": true, "timeline": 1, "end": 2000}), true),
+        (json!({"returns": true, "timeline": 2, "end": 900}), true),
+        (json!({"returns": true}), true),
+        (json!({"returns": true, "timeline": 1, "end": 900}), false),
+    ] {
+        let mut survey = without_a();
+        let status = json!({"state": "stopped", "wal_on_disk": wal}).to_string();
+        survey.statuses.insert("c".into(), Ok(NodeStatus::parse(&status).unwrap()));
+        let Explanation { answer, next, .. } = explain(&survey, &Question::Leader, &BTreeMap::new(), 1_000);
+        let failover = next.iter().find(|step| step.contains("failover demo --candidate b")).unwrap();
+        let seen = (answer.contains("c is starting"), failover.starts_with("wait for c"));
+        assert_eq!(seen, (is_awaited, is_awaited), "{wal}: {answer}; {failover}");
+    }
+}
+
 /// Sets a field in the status of `b` and `c`, which could take over by the rules.
 fn both_say(key: &str, value: &Value) -> Survey {
     let mut survey = without_a();

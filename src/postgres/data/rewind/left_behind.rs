@@ -280,7 +280,13 @@ fn describe(own: &OwnWal, other: &Upstream, data: &Place, wal: &Place) -> String
 }
 
 fn advice(data: &Place, wal: &Place) -> &'static str {
-    if data.is_ok() || wal.is_ok() { ". Delete what is no longer needed" } else { "" }
+    match data.is_ok() || wal.is_ok() {
+        true => {
+            ". Clients may have been told that these commits had succeeded: the manual's page Lost commits says how to \
+             read their rows. Then delete what is no longer needed"
+        }
+        false => "",
+    }
 }
 
 fn whereabouts(subject: &str, place: &Place) -> String {
