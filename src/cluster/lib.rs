@@ -74,7 +74,9 @@ pub use member::Member;
 pub use names::{MemberName, SystemId};
 pub use operations::{Operation, OperationOutcome, OperationResult, Operations};
 pub use peer::PeerAnswer;
-pub use report::{CHOOSING_WITNESSES, MemberReport, NO_OTHER_MEMBER, NO_PRIMARY, NO_STANDBY, WITNESSED};
+pub use report::{
+    CHOOSING_WITNESSES, FEW_ETCD_SERVERS, MemberReport, NO_OTHER_MEMBER, NO_PRIMARY, NO_STANDBY, WITNESSED,
+};
 pub use requests::{FailoverKey, ReinitRequest, RestartRequest, ScheduledRestart};
 pub use role::{PostgresState, Role};
 pub use server::{

@@ -35,6 +35,9 @@ pub const NO_PRIMARY: &str = "there is no primary";
 /// Its value while the leader is alone.
 pub const NO_OTHER_MEMBER: &str = "there is no other member";
 
+/// Its value while the leader knows of fewer than three voters of the cluster's own etcd.
+pub const FEW_ETCD_SERVERS: &str = "the cluster's own etcd has fewer than three servers";
+
 /// The fields of one member. Those that are `None` or `false` are not written.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]

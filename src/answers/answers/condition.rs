@@ -6,7 +6,7 @@ use std::str::FromStr;
 use crate::conditions::{Facts, Health, Impact, Kind};
 use crate::view::{MembersView, NO_ANSWER, Part, Row, ShownRole, ViewSource, in_state};
 use pgherd_cluster::tags::is_truthy;
-use pgherd_cluster::{CHOOSING_WITNESSES, Lsn, NO_STANDBY, Tags};
+use pgherd_cluster::{CHOOSING_WITNESSES, FEW_ETCD_SERVERS, Lsn, NO_STANDBY, Tags};
 
 /// A condition for a cluster or one of its members.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -187,7 +187,11 @@ fn awaited_witnesses(view: &MembersView) -> Option<String> {
         !row.role.is_leader() && row.state == "streaming" && row.follows.is_none() && !row.is_delayed() && !is_barred
     };
     let state = view.rows().find_map(|row| row.report.fast_failover.as_deref())?;
-    let ends = state == CHOOSING_WITNESSES || (state == NO_STANDBY && view.rows().any(becomes_synchronous));
+    let ends = match state {
+        NO_STANDBY => view.rows().any(becomes_synchronous),
+        FEW_ETCD_SERVERS => view.etcd.as_ref().is_some_and(|etcd| etcd.voters().count() >= 3),
+        _ => state == CHOOSING_WITNESSES,
+    };
     ends.then(|| format!("fast failover is off: {state}"))
 }
 
@@ -310,6 +314,18 @@ mod tests {
         ] {
             let why = unmet(cluster.member_field("a", "fast_failover", json!(reported)), "healthy", None);
             assert_eq!(why, awaited.map(|state| format!("fast failover is off: {state}")), "{reported}");
+        }
+    }
+
+    #[test]
+    fn healthy_waits_until_the_leader_knows_of_the_third_etcd_server() {
+        use pgherd_cluster::etcd_state::{EtcdHost, EtcdSeat, EtcdState};
+        let host = EtcdHost { name: "a".into(), seat: EtcdSeat::Voter, answers: true, version: None, problem: None };
+        let cluster = cluster().member_field("a", "fast_failover", json!(FEW_ETCD_SERVERS)).build();
+        for (voters, is_awaited) in [(1, false), (3, true)] {
+            let etcd = Some(EtcdState { hosts: vec![host.clone(); voters], ..EtcdState::default() });
+            let view = MembersView { etcd, ..members("demo", Groups::Plain, &cluster, false) };
+            assert_eq!(awaited_witnesses(&view).is_some(), is_awaited, "{voters} voters");
         }
     }
 

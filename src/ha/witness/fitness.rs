@@ -1,5 +1,6 @@
 //! When witnesses would cost more than they gain: the leader lacks processor time, or the DCS depends on one host.
 
+use pgherd_cluster::FEW_ETCD_SERVERS;
 use pgherd_cluster::member::parse_conn_url;
 
 /// A timer that is this late shows a lack of processor time. A CPU limit alone delays it by up to 100 ms.
@@ -68,7 +69,7 @@ impl DcsServers {
     /// `others` are the hosts of the members.
     pub(super) fn obstacle(&self, own: Option<&str>, others: &[Option<String>]) -> Option<&'static str> {
         if self.is_own && self.endpoints.len() < 3 {
-            return Some("the cluster's own etcd has fewer than three servers");
+            return Some(FEW_ETCD_SERVERS);
         }
         let [Some(replica)] = others else { return None };
         let is_there = |endpoint: &&String| {
