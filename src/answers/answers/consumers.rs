@@ -3,6 +3,8 @@
 
 use std::collections::BTreeSet;
 
+use serde_json::Value;
+
 use crate::documents::{ChanceWord, Explanation, RequirementCheck, RequirementVerdict, RequirementWord};
 use crate::view::{ServerReports, Target};
 use pgherd_api::server_health::LogicalSlot;
@@ -19,6 +21,8 @@ const OLDER: &str = "an older copy";
 pub struct Consumers<'a> {
     pub(crate) slots: Vec<&'a LogicalSlot>,
     leader: &'a MemberName,
+    /// The setting `slots`.
+    permanent: Option<&'a Value>,
     pub(super) reports: &'a ServerReports,
 }
 
@@ -49,7 +53,8 @@ impl<'a> Consumers<'a> {
     pub fn of(view: &'a ClusterView, reports: &'a ServerReports) -> Option<Self> {
         let leader = view.leader_name()?;
         let slots: Vec<_> = slots_of(reports, leader)?.iter().filter(|it| is_of_consumer(it)).collect();
-        (!slots.is_empty()).then_some(Self { slots, reports, leader })
+        let permanent = view.config_document().and_then(|config| config.get("slots"));
+        (!slots.is_empty()).then_some(Self { slots, reports, leader, permanent })
     }
 
     /// The names of all slots, and whether a consumer is connected to one.
@@ -77,10 +82,14 @@ impl<'a> Consumers<'a> {
         if let Some((slot, _)) = unusable.iter().find(|(_, why)| why == OLDER) {
             return format!("remove {} from the setting `slots`: PostgreSQL synchronises it now", slot.name);
         }
-        let options = BTreeSet::from_iter(unusable.iter().map(|(slot, _)| slot.is_failover));
+        let is_permanent = |slot: &LogicalSlot| self.permanent.is_some_and(|it| it.get(&slot.name).is_some());
+        let options = BTreeSet::from_iter(unusable.iter().map(|(slot, _)| (slot.is_failover, is_permanent(slot))));
         let mut standbys = self.reports.iter().filter(|(name, _)| *name != self.leader).flat_map(|(_, report)| report);
         let is_synchronised = standbys.all(|report| report.health.syncs_slots == Some(true));
-        let advice = |option: Option<bool>| match option {
+        let advice = |(option, is_permanent): (Option<bool>, bool)| match option {
+            Some(false) | None if is_permanent => {
+                "let the consumer catch up: a standby copies a slot only if it has the WAL that the slot needs"
+            }
             Some(true) if is_synchronised => {
                 "wait a minute: a standby gets a slot with the option `failover` when its consumer has advanced"
             }
@@ -225,6 +234,17 @@ mod tests {
             assert_eq!(judge(&reports, &["b", "c"]), (ConsumerVerdict::Only("c".into()), vec![], Severity::Ok));
         }
         assert_eq!(judge(&reports(Some(vec![]), Some(vec![])), &[]).2, Severity::Warning);
+    }
+
+    #[test]
+    fn a_permanent_slot_is_not_to_be_added_again() {
+        let reports = reports(Some(vec![slot("cdc")]), None);
+        for (name, expected) in [("cdc", "add the slot"), ("idle", "let the consumer catch up")] {
+            let mut view = ClusterBuilder::new(&["a", "b", "c"]).build();
+            let config = view.config.as_mut().unwrap().document.as_mut().unwrap();
+            config.insert("slots".into(), serde_json::json!({name: {"type": "logical"}}));
+            assert!(Consumers::of(&view, &reports).unwrap().advice().starts_with(expected), "{name}");
+        }
     }
 
     #[test]

@@ -92,6 +92,9 @@ pub(super) struct ServerFacts {
     pub(super) faulty_setting: Option<FaultySetting>,
     /// The upstream has removed the WAL that this standby requests.
     pub(super) lacks_removed_wal: bool,
+    /// The logical slots that could not be copied at the last attempt. Each cycle tries again, but the log names a slot
+    /// only once.
+    pub(super) uncopied_slots: Vec<String>,
     /// The server was not seen to load a removed parameter's default, so it may need a restart that `pending` lacks.
     pub(super) is_reload_unseen: bool,
     /// Why the last clone has failed. It stays during the next attempt.

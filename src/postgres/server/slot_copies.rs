@@ -72,6 +72,14 @@ async fn originals(inner: &ServerInner, leader: &Upstream, wanted: &[WantedSlot]
         PgError::Query(format!("Failed to copy logical slots from the {leader} via postgresql connection: {error}"))
     })?;
     let oldest = oldest_wal(inner).await;
+    let before = std::mem::take(&mut inner.known.lock().uncopied_slots);
+    for slot in &fetched {
+        let Some(why) = copy::obstacle(slot, wanted, oldest) else { continue };
+        if !before.contains(&slot.name) {
+            tracing::warn!("Will not copy the logical slot \"{}\": {why}", slot.name);
+        }
+        inner.known.lock().uncopied_slots.push(slot.name.clone());
+    }
     Ok(copy::usable(fetched, wanted, oldest))
 }
 

@@ -1,7 +1,6 @@
 //! Copies logical slots to a standby. PostgreSQL cannot create a slot there at the position of the primary's slot, so
 //! the agent copies the state file while the standby is stopped.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io::Write;
 use std::path::Path;
@@ -61,42 +60,32 @@ pub async fn fetch(primary: &Client, version: u32, names: &[String]) -> Result<V
 }
 
 /// Selects the slots that can be copied: their configuration must match, and the local WAL must reach back far enough
-/// (`oldest`). Logs the reason for each of the others.
-pub fn usable(originals: Vec<PrimarySlot>, wanted: &[WantedSlot], oldest: Option<Lsn>) -> Vec<PrimarySlot> {
-    let configured: BTreeMap<&str, _> =
-        wanted.iter().filter_map(|slot| Some((slot.name.as_str(), slot.logical.as_ref()?))).collect();
-    let is_usable = |original: &PrimarySlot| {
-        let name = &original.name;
-        let Some((database, plugin)) = configured.get(name.as_str()) else { return false };
-        let (their_database, their_plugin) = &original.logical;
-        if (database, plugin) != (their_database, their_plugin) {
-            tracing::warn!(
-                "Will not copy the logical slot \"{name}\" due to the configuration mismatch: configuration={database} \
-                 {plugin}, slot on the primary={their_database} {their_plugin}"
-            );
-            return false;
-        }
-        match (original.restart_lsn, oldest) {
-            (None, _) => {
-                tracing::warn!("Will not copy the logical slot \"{name}\": the WAL it needs is gone on the primary");
-                false
-            }
-            // The copy would be lost, too, and the standby would restart again and again to replace it.
-            _ if original.is_lost => {
-                tracing::warn!("Will not copy the logical slot \"{name}\": the primary has invalidated it");
-                false
-            }
-            (Some(needed), Some(oldest)) if needed < oldest => {
-                tracing::warn!(
-                    "Will not copy the logical slot \"{name}\": it needs WAL from {needed} on, and here there is none \
-                     before {oldest}; it is copied once its consumer has got that far"
-                );
-                false
-            }
-            _ => true,
-        }
-    };
-    originals.into_iter().filter(is_usable).collect()
+/// (`oldest`).
+pub fn usable(mut originals: Vec<PrimarySlot>, wanted: &[WantedSlot], oldest: Option<Lsn>) -> Vec<PrimarySlot> {
+    originals.retain(|original| obstacle(original, wanted, oldest).is_none());
+    originals
+}
+
+/// Why a slot is not [`usable`].
+pub(crate) fn obstacle(original: &PrimarySlot, wanted: &[WantedSlot], oldest: Option<Lsn>) -> Option<String> {
+    let configured = wanted.iter().find(|slot| slot.name == original.name).and_then(|slot| slot.logical.as_ref());
+    let Some((database, plugin)) = configured else { return Some("it is not configured".to_owned()) };
+    let (their_database, their_plugin) = &original.logical;
+    if (database, plugin) != (their_database, their_plugin) {
+        return Some(format!(
+            "it is configured with {database} and {plugin}, but has {their_database} and {their_plugin} on the primary"
+        ));
+    }
+    match (original.restart_lsn, oldest) {
+        (None, _) => Some("the WAL it needs is gone on the primary".to_owned()),
+        // The copy would be lost, too, and the standby would restart again and again to replace it.
+        _ if original.is_lost => Some("the primary has invalidated it".to_owned()),
+        (Some(needed), Some(oldest)) if needed < oldest => Some(format!(
+            "it needs WAL from {needed} on, and here there is none before {oldest}; it is copied once its consumer has \
+             got that far"
+        )),
+        _ => None,
+    }
 }
 
 /// The oldest position in a WAL directory.
