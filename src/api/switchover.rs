@@ -4,6 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use hyper::StatusCode;
 use serde_json::{Map, Value};
 use tokio::time::Instant;
@@ -56,7 +58,7 @@ async fn try_execute(
     if request.scheduled_at.is_none() {
         let refused = |why| ApiResponse::refusal(StatusCode::PRECONDITION_FAILED, why);
         let peers = peers_to_ask(kind, &request, view, dynamic).map_err(refused)?;
-        if !ends_way_back(&request, view, dynamic) && !node.ask_peers(&peers).await.values().any(is_good) {
+        if !ends_way_back(&request, view, dynamic) && !has_good_peer(node, peers).await {
             return Err(refused(
                 RefusalCode::NoCandidate
                     .saying(format!("{} is not possible: no good candidates have been found", kind.word())),
@@ -134,6 +136,12 @@ fn ends_way_back(request: &FailoverKey, view: &ClusterView, dynamic: &Dynamic) -
     upgrade.is_some_and(|upgrade| upgrade.back_to.is_some())
         && view.is_unlocked()
         && candidate.is_some_and(|member| !member.tags().nofailover())
+}
+
+/// Ends with the first good answer, so that a lost host does not delay the request.
+async fn has_good_peer(node: &dyn RestBackend, peers: BTreeMap<MemberName, String>) -> bool {
+    let ask = |peer| async move { node.ask_peers(&BTreeMap::from([peer])).await.values().any(is_good) };
+    FuturesUnordered::from_iter(peers.into_iter().map(ask)).any(std::future::ready).await
 }
 
 fn is_good(answer: &PeerAnswer) -> bool {

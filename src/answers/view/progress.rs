@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use pgherd_cluster::{ClusterView, Member, PostgresState, Role};
 
-use super::{Groups, Mode, Topic, in_state, members};
+use super::{Groups, Mode, Problem, Topic, in_state, members};
 
 /// The state of a cluster before a change, and the steps that were reported since.
 #[derive(Clone, Debug, Default)]
@@ -14,14 +14,28 @@ pub struct ClusterProgress {
     problems: Vec<String>,
     had_lag: bool,
     members: Vec<String>,
+    /// Nothing waits for these members.
+    given_up: Vec<String>,
 }
 
 impl ClusterProgress {
     /// Begins with this state.
     pub fn new(groups: Groups, view: &ClusterView) -> Self {
         let members = view.members.iter().map(|member| member.name.to_string()).collect();
-        let (reported, problems) = (steps(view).into_iter().collect(), problems(groups, view));
-        Self { reported, problems, had_lag: has_lag(groups, view), members }
+        let (reported, fresh) = (steps(view).into_iter().collect(), Self::default());
+        Self {
+            reported,
+            problems: fresh.problems(groups, view),
+            had_lag: fresh.has_lag(groups, view),
+            members,
+            ..fresh
+        }
+    }
+
+    /// Stops waiting for this member.
+    pub fn give_up(&mut self, member: &str) {
+        self.members.retain(|name| name != member);
+        self.given_up.push(member.to_owned());
     }
 
     /// The steps since the last call, one sentence without a full stop each.
@@ -33,35 +47,42 @@ impl ClusterProgress {
     /// streaming on its timeline.
     pub fn missing(&self, groups: Groups, view: &ClusterView) -> Vec<String> {
         let mode = Mode::of(view.config_document());
-        let is_ready = |leader: &&Member| mode.is_standby_cluster || leader.role() == Some(Role::Primary);
-        let mut missing: Vec<String> = match (view.leader_name(), view.leader_member().filter(is_ready)) {
-            (Some(name), None) => vec![format!("{name} does not accept writes yet")],
-            _ => Vec::new(),
-        };
+        let unready = view.leader_name().filter(|_| !Self::has_ready_leader(view));
+        let mut missing = Vec::from_iter(unready.map(|name| format!("{name} does not accept writes yet")));
         if mode.is_paused {
             // In maintenance mode, servers that are down are not started.
             return missing;
         }
         let gone = self.members.iter().filter(|name| view.member(name).is_none());
         missing.extend(gone.map(|name| format!("{name} is gone from the DCS")));
-        missing.extend(problems(groups, view).into_iter().filter(|problem| !self.problems.contains(problem)));
+        missing.extend(self.problems(groups, view).into_iter().filter(|problem| !self.problems.contains(problem)));
         missing
+    }
+
+    /// Whether there is a leader that accepts writes, or in a standby cluster any leader.
+    pub fn has_ready_leader(view: &ClusterView) -> bool {
+        let is_standby_cluster = Mode::of(view.config_document()).is_standby_cluster;
+        view.leader_member().is_some_and(|leader| is_standby_cluster || leader.role() == Some(Role::Primary))
     }
 
     /// Whether a member lags since the change. It may only not have published its new position yet.
     pub fn has_new_lag(&self, groups: Groups, view: &ClusterView) -> bool {
-        !self.had_lag && has_lag(groups, view)
+        !self.had_lag && self.has_lag(groups, view)
     }
-}
 
-fn has_lag(groups: Groups, view: &ClusterView) -> bool {
-    members("", groups, view, false).problems().iter().any(|problem| problem.topic == Topic::Lag)
-}
+    fn has_lag(&self, groups: Groups, view: &ClusterView) -> bool {
+        self.awaited_problems(groups, view).any(|problem| problem.topic == Topic::Lag)
+    }
 
-fn problems(groups: Groups, view: &ClusterView) -> Vec<String> {
-    let is_relevant = |topic| matches!(topic, Topic::Leader | Topic::Replication | Topic::Sync);
-    let problems = members("", groups, view, false).problems();
-    problems.into_iter().filter(|problem| is_relevant(problem.topic)).map(|problem| problem.text).collect()
+    fn problems(&self, groups: Groups, view: &ClusterView) -> Vec<String> {
+        let is_relevant = |it: &Problem| matches!(it.topic, Topic::Leader | Topic::Replication | Topic::Sync);
+        self.awaited_problems(groups, view).filter(is_relevant).map(|problem| problem.text).collect()
+    }
+
+    fn awaited_problems(&self, groups: Groups, view: &ClusterView) -> impl Iterator<Item = Problem> {
+        let problems = members("", groups, view, false).problems().into_iter();
+        problems.filter(|problem| problem.member.as_ref().is_none_or(|name| !self.given_up.contains(name)))
+    }
 }
 
 /// The present state as sentences. A sentence that is new is a step.
@@ -132,5 +153,8 @@ mod tests {
         assert_eq!(progress.missing(groups, &paused.build()), [""; 0]);
         let lost = promoted().with(|view| view.members.retain(|member| member.name != "a")).build();
         assert_eq!(progress.missing(groups, &lost), ["a is gone from the DCS"]);
+        progress.give_up("a");
+        assert!([lost, starting].iter().all(|view| progress.missing(groups, view).is_empty()));
+        assert!(!progress.has_new_lag(groups, &behind(1 << 29)));
     }
 }

@@ -7,11 +7,16 @@ use tokio::time::Instant;
 use super::cluster_session::ClusterSession;
 use super::waiter::Look;
 use crate::CtlError;
+use crate::gather::survey;
 use pgherd_answers::view::{ClusterProgress, ClusterTiming, pause};
 use pgherd_cluster::{ClusterView, LeaderChange, Operation, Timeline};
 
 /// How long a new leader may take to record the change after the cluster is whole.
 const RECORD_LIMIT: Duration = Duration::from_secs(3);
+
+/// After this time without a whole cluster, the agents are asked once whether they answer. The key of a lost member
+/// stays in the DCS for a `ttl`.
+const ASK_AFTER: Duration = Duration::from_secs(2);
 
 /// Observes one cluster from the beginning of a change.
 pub(crate) struct Follower {
@@ -21,6 +26,7 @@ pub(crate) struct Follower {
     limit: Duration,
     /// How long to wait for members that lag after the change. A member publishes its position once per cycle.
     lag_limit: Duration,
+    has_seen_ready_leader: bool,
 }
 
 impl Follower {
@@ -34,6 +40,7 @@ impl Follower {
             // A member may have to wait for the next cycle of another one, twice.
             limit: Duration::from_secs(20) + timing.loop_wait * 2,
             lag_limit: timing.loop_wait + RECORD_LIMIT,
+            has_seen_ready_leader: false,
         }
     }
 
@@ -76,21 +83,31 @@ impl Follower {
     ///
     /// # Errors
     ///
-    /// The output cannot be written. An error of the DCS is only a warning, because the change itself is complete.
-    pub(crate) async fn until_whole(self, session: &ClusterSession<'_>) -> Result<(), CtlError> {
+    /// The output cannot be written. An error of the DCS is only a warning.
+    pub(crate) async fn until_whole(&mut self, session: &ClusterSession<'_>) -> Result<(), CtlError> {
         self.wait(session).await.or_else(|error| session.warn(&format!("{error}; the cluster cannot be followed")))
     }
 
-    async fn wait(mut self, session: &ClusterSession<'_>) -> Result<(), CtlError> {
+    /// Whether [`Self::until_whole`] has seen a leader whose promotion is complete.
+    pub(crate) fn has_seen_ready_leader(&self) -> bool {
+        self.has_seen_ready_leader
+    }
+
+    async fn wait(&mut self, session: &ClusterSession<'_>) -> Result<(), CtlError> {
         let _progress = session.progress("waiting until the cluster is whole again");
-        let (limit, mut whole_since) = (self.limit, None);
+        let (limit, began, mut whole_since, mut silent) = (self.limit, Instant::now(), None, None);
         let look = async || {
             let (view, change) = match self.read(session).await {
                 Ok(read) => read,
                 Err(error) => return Ok(Look::NotYet(Err(error))),
             };
             self.report(session, &view)?;
+            self.has_seen_ready_leader |= ClusterProgress::has_ready_leader(&view);
             let missing = self.progress.missing(session.groups(), &view);
+            if !missing.is_empty() && silent.is_none() && began.elapsed() >= ASK_AFTER {
+                let names = silent.insert(silent_members(session, &view).await?);
+                names.iter().for_each(|name| self.progress.give_up(name));
+            }
             let is_done = missing.is_empty() && {
                 let since = *whole_since.get_or_insert_with(Instant::now);
                 let is_expected = change.is_none() && self.has_new_timeline(&view);
@@ -101,7 +118,7 @@ impl Follower {
             let state = (view, missing, change);
             Ok(if is_done { Look::Done(state) } else { Look::NotYet(Ok(state)) })
         };
-        let (view, missing, change) = session.waiter().until(limit, look).await?;
+        let (view, mut missing, change) = session.waiter().until(limit, look).await?;
         if !session.has_wait_option() {
             session.show_members(&view)?;
         }
@@ -109,6 +126,7 @@ impl Follower {
             session.report_pause(pause_ms);
             session.result(&format!("No server accepted writes for {text}"))?;
         }
+        missing.extend(silent.into_iter().flatten().map(|name| format!("{name} does not answer")));
         if missing.is_empty() {
             return Ok(());
         }
@@ -123,11 +141,21 @@ impl Follower {
     /// Reads the cluster, and what its new leader has recorded about the change.
     async fn read(&self, session: &ClusterSession<'_>) -> Result<(ClusterView, Option<LeaderChange>), CtlError> {
         let view = session.load().await?;
-        let leader = view.leader_member().filter(|_| self.has_new_timeline(&view));
+        // Before its promotion, the leader is on a timeline whose record is that of an earlier change.
+        let is_promoted = self.has_new_timeline(&view) && ClusterProgress::has_ready_leader(&view);
+        let leader = view.leader_member().filter(|_| is_promoted);
         let change = match leader.and_then(|leader| Some((leader.timeline()?, &leader.name))) {
             Some((timeline, name)) => session.operations().await?.leader_change(timeline, name).map(|it| it.1.clone()),
             None => None,
         };
         Ok((view, change))
     }
+}
+
+/// The members whose agents do not answer. None if that of the leader is among them: the fault may be this computer's.
+async fn silent_members(session: &ClusterSession<'_>, view: &ClusterView) -> Result<Vec<String>, CtlError> {
+    let replies = survey::ask(session.context(), survey::addresses(view)).await?.into_iter();
+    let silent = Vec::from_iter(replies.filter(|reply| reply.status.is_err()).map(|reply| reply.member));
+    let has_leader = view.leader_name().is_some_and(|leader| !silent.contains(&leader.to_string()));
+    Ok(if has_leader { silent } else { Vec::new() })
 }

@@ -187,7 +187,8 @@ async fn report_outcome(
         RequestOutcome::Unknown(why) => {
             let current = session.load_after_request(&unknown_outcome(plan)).await?;
             if plan.is_accepted_in(&current) {
-                return report_lost_answer(session, plan, &current, &why, "");
+                let end = report_lost_answer(session, plan, &current, &why, "")?;
+                return if end == Exit::Done { settle(session, view, plan, follower, end).await } else { Ok(end) };
             }
             let end = fall_back_to_dcs(session, view, plan, &why, is_forced).await?;
             settle(session, view, plan, follower, end).await
@@ -228,13 +229,17 @@ async fn settle(
     session: &ClusterSession<'_>,
     before: &ClusterView,
     plan: &HandoverPlan,
-    follower: Follower,
+    mut follower: Follower,
     end: Exit,
 ) -> Result<Exit, CtlError> {
     if plan.scheduled.is_some() {
         return Ok(end);
     }
     follower.until_whole(session).await?;
+    if end == Exit::Done && !follower.has_seen_ready_leader() && !session.has_wait_option() {
+        let error = CtlError::new("the leader key has moved, but no new leader was seen to accept writes");
+        return Err(error.with_exit(Exit::Unknown).next(format!("pgherdctl explain {}", session.cluster)));
+    }
     let end = if end == Exit::Done { Box::pin(citus::wait_for_route(session)).await? } else { end };
     if end == Exit::Done && session.has_wait_option() { session.wait_until_healthy(before).await } else { Ok(end) }
 }

@@ -73,7 +73,7 @@ pub(super) async fn run(context: &Context<'_>, args: &RestartArgs) -> Result<Exi
         claims::check_roles(&session, &view, &names, args.force).await?;
         citus::check_coordinator(&session, &view, |name| names.contains(&name), args.force).await?;
     }
-    let follower = Follower::new(&session, &view);
+    let mut follower = Follower::new(&session, &view);
     let end = execute(&session, &view, &plan, &args.poolers).await?;
     if end != Exit::Done || plan.scheduled.is_some() || context.extended.dry_run {
         return Ok(end);

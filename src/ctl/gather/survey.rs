@@ -7,6 +7,7 @@ use futures::future::join_all;
 use crate::{Context, CtlError};
 use pgherd_answers::view::{Groups, Survey, counted};
 use pgherd_api::{ClientError, NodeStatus};
+use pgherd_cluster::ClusterView;
 use pgherd_cluster::etcd_state::EtcdState;
 
 /// Time limit for the response of a member.
@@ -38,12 +39,15 @@ pub(crate) async fn ask(context: &Context<'_>, members: Vec<(String, String)>) -
     Ok(join_all(asked).await)
 }
 
+/// The names and REST URLs of the members, for [`ask`].
+pub(crate) fn addresses(view: &ClusterView) -> Vec<(String, String)> {
+    view.members.iter().filter_map(|member| Some((member.name.to_string(), member.api_url()?.to_owned()))).collect()
+}
+
 /// Reads a cluster and requests the status of its members.
 pub(crate) async fn survey(context: &Context<'_>, cluster: &str, groups: Groups) -> Result<Survey, CtlError> {
     let view = context.load_known(cluster, groups).await?;
-    let address = |member: &pgherd_cluster::Member| Some((member.name.to_string(), member.api_url()?.to_owned()));
-    let replies = ask(context, view.members.iter().filter_map(address).collect()).await?;
-    let replies = replies.into_iter();
+    let replies = ask(context, addresses(&view)).await?.into_iter();
     let statuses = replies.map(|reply| (reply.member.as_str().into(), reply.status.map_err(|error| error.to_string())));
     Ok(Survey::new(cluster, view, statuses.collect()))
 }

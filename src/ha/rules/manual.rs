@@ -48,17 +48,24 @@ pub(crate) fn on_the_leader(cx: &mut Context<'_>, view: &ClusterView) -> RuleRes
         let title = if request.is_switchover() { "Switchover" } else { "Manual failover" };
         Some(format!("{title} is possible only to a specific candidate in a paused state"))
     } else {
+        let earlier_notes = cx.notes.len();
         match failover_possible(cx, None, false) {
             None => return Flow::ask("the members whether one could take over"),
             // A request without a leader is a failover, which may lose rows.
             Some(true) if !request.is_switchover() => return demote(cx, action),
-            Some(true) => match candidate_lag(cx, &request) {
-                CandidateLag::Asking => return Flow::ask("the members whether one is close behind"),
-                CandidateLag::Waiting => return PASS,
-                CandidateLag::Close => return demote(cx, action),
-                CandidateLag::Behind(why) => Some(format!("{action} refused, the primary serves on: {why}")),
-            },
-            Some(false) => Some(format!("{action}: no healthy members found, {bare} is not possible")),
+            Some(false) if !awaits_smaller_quorum(cx, &request) => {
+                Some(format!("{action}: no healthy members found, {bare} is not possible"))
+            }
+            Some(_) => {
+                // The wait repeats this ten times a second, and logs its reason once.
+                cx.notes.truncate(earlier_notes);
+                match candidate_lag(cx, &request) {
+                    CandidateLag::Asking => return Flow::ask("the members whether one is close behind"),
+                    CandidateLag::Waiting => return PASS,
+                    CandidateLag::Close => return demote(cx, action),
+                    CandidateLag::Behind(why) => Some(format!("{action} refused, the primary serves on: {why}")),
+                }
+            }
         }
     };
     if let Some(why) = refusal {
@@ -72,6 +79,12 @@ pub(crate) fn on_the_leader(cx: &mut Context<'_>, view: &ClusterView) -> RuleRes
 fn demote(cx: &mut Context<'_>, action: &str) -> RuleResult {
     cx.demote(DemoteMode::Graceful, &format!("{action}: demote"));
     Flow::end(Reason::DemotingMyself { action: action.to_owned() })
+}
+
+/// Whether a member could take over, but for the votes. A primary removes a lost standby from `/sync` within seconds.
+fn awaits_smaller_quorum(cx: &Context<'_>, request: &FailoverKey) -> bool {
+    let is_writing = cx.is_primary() && cx.position().is_some() && !cx.in_standby_cluster();
+    request.is_switchover() && is_writing && cx.verdicts.iter().any(|verdict| verdict.rejection.is_none())
 }
 
 /// Whether the candidate is about to join the quorum, from which its machine has kept it.

@@ -99,10 +99,10 @@ fn is_preparing(cx: &Context<'_>) -> bool {
 /// `None`: the members must be asked first.
 #[allow(clippy::option_option, reason = "the outer one is missing knowledge, the inner one a result")]
 pub(super) fn lacking(cx: &mut Context<'_>, position: Lsn) -> Option<Option<String>> {
-    // This runs ten times a second, so its log lines are removed; the callers log the reason once.
-    let first_note = cx.notes.len();
+    // This runs ten times a second, so its log lines are kept apart; the callers log the reason once.
+    let earlier = std::mem::take(&mut cx.notes);
     let is_possible = failover_possible(cx, Some(position), false);
-    let why: Vec<String> = cx.notes.drain(first_note..).map(|note| note.text).collect();
+    let why: Vec<String> = std::mem::replace(&mut cx.notes, earlier).into_iter().map(|note| note.text).collect();
     Some((!is_possible?).then(|| why.join("; ")))
 }
 

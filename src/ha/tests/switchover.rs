@@ -44,6 +44,29 @@ fn candidate_that_stands_still_is_waited_for_and_then_refused_while_the_primary_
 }
 
 #[test]
+fn a_switchover_waits_until_a_lost_standby_has_left_the_quorum() {
+    let decide = |quorum, voters: &[&str], waited_ms: u64| {
+        let voters = voters.iter().map(|name| (*name).into()).collect();
+        let sync = SyncState { leader: Some("a".into()), quorum, voters, version: None };
+        let view = cluster().failover(Some("a"), None).with(|view| view.sync = sync).build();
+        let mut scenario = scenario("a", view).running(true);
+        scenario.seen.settings.synchronous_mode = pgherd_config::SynchronousMode::Quorum;
+        kept(&mut scenario.seen.done);
+        let lost = PeerAnswer::Unreachable("timed out".into());
+        scenario.seen.done.peers = Some(BTreeMap::from([("b".into(), answer(1000)), ("c".into(), lost)]));
+        scenario.seen.done.sync_conflict = true;
+        scenario.memory = scenario.decide().memory;
+        scenario.seen.now_ms += waited_ms;
+        let decision = scenario.decide();
+        (decision.memory.demotion.is_some(), decision.memory.switchover.refusal)
+    };
+    assert_eq!(decide(1, &["b", "c"], 0), (false, None));
+    assert_eq!(decide(0, &["b"], 0), (true, None));
+    let (is_demoted, refusal) = decide(1, &["b", "c"], 11_000);
+    assert!(!is_demoted && refusal.as_ref().is_some_and(|why| why.contains("Quorum requirement 1")), "{refusal:?}");
+}
+
+#[test]
 fn candidate_has_to_be_close_behind_where_the_primary_is_now() {
     let mut scenario = scenario("a", asked()).running(true);
     scenario.memory = scenario.play(&[kept, behind]).memory;

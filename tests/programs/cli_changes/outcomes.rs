@@ -33,6 +33,27 @@ async fn an_outcome_is_one_document() {
 }
 
 #[tokio::test]
+async fn a_change_of_the_leader_is_not_done_before_the_promotion() {
+    let answer = || FakeResponse::Status(200, "Successfully switched over to \"pg2\"".to_owned());
+    let cases = [("switchover", answer()), ("switchover", FakeResponse::Close), ("failover", answer())];
+    let outputs = cases.map(async |(command, response)| {
+        let cluster = FakeCluster::healthy().await;
+        cluster.edit("config", "loop_wait", 1.into());
+        let store = cluster.store.clone();
+        cluster.member("pg1").before_response(move |request| {
+            if request.method == "POST" {
+                store.put("/service/demo/leader", "pg2".to_owned());
+            }
+        });
+        cluster.member("pg1").respond_to(&format!("POST /{command}"), response);
+        run(&cluster, &format!("{command} demo --candidate pg2 --yes")).await
+    });
+    for output in futures::future::join_all(outputs).await {
+        assert!(output.exit == 8 && output.stderr.contains("no new leader was seen to accept writes"), "{output:?}");
+    }
+}
+
+#[tokio::test]
 async fn each_member_has_its_result() {
     let cluster = FakeCluster::healthy().await;
     cluster.member("pg1").respond_to("POST /restart", FakeResponse::Status(503, "restart failed".to_owned()));

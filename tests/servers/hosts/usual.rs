@@ -1,6 +1,7 @@
 //! The cluster that users run: that of `init --backup`, with TLS, its own etcd and quorum mode, sized memory, and a
 //! bucket that is 50 ms away. `make bench-usual` measures its outages, and `make soak` runs it for hours.
 
+mod elsewhere;
 mod outages;
 mod peers;
 mod soaks;
@@ -12,11 +13,11 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::bucket;
 use super::lab::{CLUSTER, Lab, text};
+use super::{assert_nothing_lost, bucket};
 use crate::support::harness::pg_bin;
 use crate::support::long_line::LongLine;
-use crate::support::network::address;
+use crate::support::network::{self, Cut, address};
 use crate::support::services::Service;
 use crate::support::wait::Wait;
 use crate::support::writer::Writer;
@@ -42,7 +43,7 @@ fn words(line: &str) -> Vec<&str> {
 struct Usual<'a> {
     lab: &'a mut Lab,
     writer: Writer,
-    _line: Option<LongLine>,
+    line: Option<LongLine>,
 }
 
 impl<'a> Usual<'a> {
@@ -66,7 +67,7 @@ impl<'a> Usual<'a> {
         lab.wait_for(2, "etcd has 3 servers");
         lab.wait("first backup", |lab| !has_backups || lab.succeeds(0, &["list"]).contains("Backup: full"));
         let writer = Writer::on_hosts(3, &lab.password(0));
-        Self { lab, writer, _line: line }
+        Self { lab, writer, line }
     }
 
     fn until(&self, what: &str, mut is_done: impl FnMut() -> bool) {
@@ -137,5 +138,25 @@ impl<'a> Usual<'a> {
     fn signal_postmaster(&self, host: usize, signal: Signal) {
         let file = fs::read_to_string(self.lab.dir(host).join("data/postmaster.pid")).unwrap();
         kill(Pid::from_raw(file.lines().next().unwrap().parse().unwrap()), signal).unwrap();
+    }
+
+    /// The other hosts get no further packet from this one.
+    fn lose_host(&mut self, host: usize) {
+        self.signal_postmaster(host, Signal::SIGSTOP);
+        network::cut(host, Cut::Cable);
+        self.lab.power_off(host);
+    }
+
+    fn boot(&mut self, host: usize) {
+        network::restore(host);
+        self.lab.begin(host, &["join", "unused"]);
+    }
+
+    fn assert_restorable(&mut self) {
+        let leader = self.settle();
+        assert_nothing_lost(self.lab, &self.writer, leader, "the faults");
+        // A scheduled backup may be running.
+        self.until("tested backup", || self.lab.ctl(leader, &words("backup drill")).status.success());
+        println!("{}", text(&self.lab.ctl(leader, &words("backup list"))));
     }
 }

@@ -8,11 +8,8 @@ use std::process::{Command, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use nix::sys::signal::Signal;
-
-use super::{Usual, setting, words};
-use crate::hosts::assert_nothing_lost;
-use crate::hosts::lab::{self, CLUSTER, Lab, text};
+use super::{Usual, setting};
+use crate::hosts::lab::{self, CLUSTER, Lab};
 use crate::support::network::{self, Cut};
 use crate::support::processes::processes_of;
 use crate::support::services::Service;
@@ -111,23 +108,12 @@ impl Usual<'_> {
                 "partition"
             }
             _ => {
-                self.signal_postmaster(leader, Signal::SIGSTOP);
-                network::cut(leader, Cut::Cable);
-                self.lab.power_off(leader);
+                self.lose_host(leader);
                 lose(self);
-                network::restore(leader);
-                self.lab.begin(leader, &["join", "unused"]);
+                self.boot(leader);
                 "lost host"
             }
         }
-    }
-
-    fn assert_restorable(&mut self) {
-        let leader = self.settle();
-        assert_nothing_lost(self.lab, &self.writer, leader, "the soak");
-        // A scheduled backup may be running.
-        self.until("tested backup", || self.lab.ctl(leader, &words("backup drill")).status.success());
-        println!("{}", text(&self.lab.ctl(leader, &words("backup list"))));
     }
 }
 
