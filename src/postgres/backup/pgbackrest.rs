@@ -78,7 +78,10 @@ fn text(config: &PostgresConfig, stanza: &str, engine: &PgBackRestConfig, key: O
     };
     // By default, a backup continues an interrupted one in the same directory. A leader that was suspended and has lost
     // its lease may still write there for a moment.
-    for (name, value) in [("compress-type", "zst"), ("start-fast", "y"), ("resume", "n")] {
+    let defaults = [("compress-type", "zst"), ("start-fast", "y"), ("resume", "n")];
+    // An empty database has 300 files, and each would be a request.
+    let is_bucket = engine.options.get("repo1-type").is_some_and(|it| ["s3", "gcs", "azure"].contains(&it.reveal()));
+    for (name, value) in defaults.into_iter().chain(is_bucket.then_some(("repo1-bundle", "y"))) {
         if !engine.options.contains_key(name) {
             set(name, value);
         }
@@ -239,6 +242,10 @@ fn parse<T: serde::de::DeserializeOwned>(text: &str) -> Result<T, PgError> {
     serde_json::from_str(text).map_err(|error| PgError::Refused(why(error)))
 }
 
+/// With these words, pgBackRest refuses all but full backups while the directory of an interrupted full backup exists.
+/// Some object stores go on listing a directory whose files are deleted.
+const LATER_LABEL: &str = "is not later than latest backup label";
+
 /// Makes a backup of the running primary, or reads the files of a standby, and deletes old backups. When this returns,
 /// the backup is complete, including its WAL.
 pub(crate) async fn back_up(
@@ -253,15 +260,24 @@ pub(crate) async fn back_up(
         Some(standby) => standby::backup_options(config.backup.as_ref().and_then(BackupConfig::server), standby)?,
         None => Vec::new(),
     };
-    let kind = match kind {
-        BackupKind::Full => "full",
-        BackupKind::Differential => "diff",
-        BackupKind::Incremental => "incr",
+    let run = async |kind: BackupKind| {
+        let kind = match kind {
+            BackupKind::Full => "full",
+            BackupKind::Differential => "diff",
+            BackupKind::Incremental => "incr",
+        };
+        let call = BackrestCommand::new(installation).await?.measured_by(installation.measure_backup());
+        // Without the retention policy, pgBackRest warns that the repository may run out of space.
+        let call = call.args(retention(policy)).args(&source);
+        call.args(["--no-expire-auto", &format!("--type={kind}"), "backup"]).run(cancel).await
     };
-    let call = BackrestCommand::new(installation).await?.measured_by(installation.measure_backup());
-    // Without the retention policy, pgBackRest warns that the repository may run out of space.
-    let call = call.args(retention(policy)).args(source);
-    call.args(["--no-expire-auto", &format!("--type={kind}"), "backup"]).run(cancel).await?;
+    match run(kind).await {
+        Err(PgError::Program { detail, .. }) if kind != BackupKind::Full && detail.contains(LATER_LABEL) => {
+            tracing::warn!("an interrupted full backup is in the way of smaller ones, so this one is a full backup");
+            run(BackupKind::Full).await?
+        }
+        done => done?,
+    };
     if let Err(error) = expire_after_backup(installation, policy, cancel).await {
         tracing::warn!("the backup is complete, but old ones were not deleted: {error}");
     }
@@ -532,6 +548,19 @@ mod tests {
             assert!(text.lines().any(|it| it == line), "{line}\n{text}");
         }
         assert_eq!(text.matches("compress-type").count(), 1);
+    }
+
+    #[test]
+    fn small_files_are_bundled_in_an_object_store() {
+        for (options, expected) in [
+            (&[("repo1-type", "s3")][..], Some("repo1-bundle=y")),
+            (&[("repo1-type", "gcs"), ("repo1-bundle", "n")], Some("repo1-bundle=n")),
+            (&[("repo1-path", "/b")], None),
+        ] {
+            let options = options.iter().map(|(name, value)| ((*name).to_owned(), Secret::new(*value))).collect();
+            let text = text(&config(&[]), "demo", &PgBackRestConfig { options, ..PgBackRestConfig::default() }, None);
+            assert!(text.lines().filter(|line| line.contains("bundle")).eq(expected), "{text}");
+        }
     }
 
     #[test]

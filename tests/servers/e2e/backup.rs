@@ -333,6 +333,7 @@ async fn a_hanging_repository_does_not_delay_a_failover() {
     ["hangs", "backup-hangs"].iter().for_each(|name| std::fs::remove_file(cluster.path(name)).unwrap());
     cluster.until("a backup by the next leader", LONG, async || backups(&cluster, 1).await.len() == 1).await;
     a_full_repository_stops_only_backups(&cluster, &disk).await;
+    interrupted_full_backups_do_not_stop_the_others(&cluster).await;
     a_restore_point_does_not_wait_for_a_backup(&cluster).await;
     a_cancelled_restore_changes_nothing(&cluster).await;
 }
@@ -353,6 +354,20 @@ async fn a_full_repository_stops_only_backups(cluster: &Cluster, disk: &SmallDis
     cluster.until("a backup", LONG, async || create().status.success()).await;
     let state = backup_state(cluster, 1).await;
     assert!(state["backups"].is_array() && state["failed"].is_null(), "{state}");
+}
+
+/// The second member leads. pgBackRest removes only the last of these directories by itself.
+async fn interrupted_full_backups_do_not_stop_the_others(cluster: &Cluster) {
+    for kind in ["incremental", "differential"] {
+        let last = backups(cluster, 1).await.last().unwrap()["name"].as_str().unwrap().to_owned();
+        let began = jiff::civil::DateTime::strptime("%Y%m%d-%H%M%S", &last[..15]).unwrap();
+        for seconds in [1, 2] {
+            let label = (began + Duration::from_secs(seconds)).strftime("%Y%m%d-%H%M%SF");
+            cluster.make_dir(&format!("repository/backup/e2e/{label}"));
+        }
+        let created = cluster.run_ctl(&["backup", "create", "--type", kind]);
+        assert!(created.contains("(full) is complete"), "{kind}: {created}");
+    }
 }
 
 /// The second member leads. pgBackRest locks the repository during a backup, so the point is recorded there later.
