@@ -2,14 +2,14 @@
 //!
 //! `PGHERD_SOAK_MINUTES` shortens a soak, and `PGHERD_SOAK_CHANGES` sets the number of changes of the leader (200).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::process::{Command, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use super::{Usual, setting};
-use crate::hosts::lab::{self, CLUSTER, Lab};
+use crate::hosts::lab::{self, CLUSTER, Lab, text};
 use crate::support::network::{self, Cut};
 use crate::support::processes::processes_of;
 use crate::support::services::Service;
@@ -87,6 +87,13 @@ impl Usual<'_> {
         u32::from_str_radix(&name[..8], 16).unwrap()
     }
 
+    /// The names of the backups that the repository has now.
+    fn backups(&self, host: usize) -> Vec<String> {
+        let list = text(&self.lab.ctl(host, &["backup", "list"]));
+        let names = list.lines().filter_map(|line| line.split(' ').next());
+        names.filter(|name| name.ends_with(['F', 'I'])).map(str::to_owned).collect()
+    }
+
     /// Makes another member the leader, in one of four ways. Returns the name of that way.
     fn change_leader(&mut self, leader: usize, turn: u64) -> &'static str {
         let lose = |it: &mut Self| it.until("other leader", || it.writing_host() != leader);
@@ -125,6 +132,7 @@ fn with_changes_of_the_leader() {
         let count = setting("PGHERD_SOAK_CHANGES", 200);
         let period = Duration::from_secs(60 * setting("PGHERD_SOAK_MINUTES", 120) / count);
         let (mut samples, mut pauses) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
+        let mut backups = BTreeSet::new();
         for turn in 0..count {
             let (began, timeline) = (Instant::now(), cluster.timeline());
             let mut load = cluster.start_load(LOAD, "load");
@@ -132,6 +140,7 @@ fn with_changes_of_the_leader() {
             sleep(period / 2);
             cluster.assert_runs(&mut load, "load");
             samples.push(sample(cluster.lab));
+            backups.extend(cluster.backups(leader));
             assert_eq!(cluster.timeline(), timeline, "a failover without a cause{}", cluster.lab.logs());
             let struck = Instant::now();
             let way = cluster.change_leader(leader, turn);
@@ -151,6 +160,9 @@ fn with_changes_of_the_leader() {
             pauses.sort();
             println!("{way}: median {:.1?}, worst {:.1?}", pauses[pauses.len() / 2], pauses[pauses.len() - 1]);
         }
+        println!("backups: {}", backups.len());
+        // The schedule has one for every three minutes. One that fails is repeated after five.
+        assert!(backups.len() as u64 > period.as_secs() * count / 360, "{backups:?}{}", cluster.lab.logs());
         cluster.assert_restorable();
         assert_level(&samples);
     });
