@@ -106,19 +106,19 @@ impl<'a> Usual<'a> {
         self.writing_host()
     }
 
-    /// pgbench on a host of its own, with a connection to whichever member leads.
-    fn pgbench(&self, options: &str) -> Command {
-        let hosts = [0, 1, 2].map(address).join(",");
-        let target = format!("host={hosts} user=postgres target_session_attrs=read-write connect_timeout=10");
+    /// pgbench on a host of its own. It gets only the leader's address, because libpq gives up a list of hosts if a
+    /// server that shuts down closes the connection.
+    fn pgbench(&self, leader: usize, options: &str) -> Command {
+        let target = format!("host={} user=postgres connect_timeout=10", address(leader));
         let mut command = self.lab.on(STORE + 1, pg_bin().join("pgbench").to_str().unwrap());
         command.args(words(options)).arg(target).env("PGPASSWORD", self.lab.password(0).trim());
         command
     }
 
     /// Starts pgbench, which prints its progress into this file beside the hosts' directories.
-    fn start_load(&self, options: &str, file: &str) -> Service {
+    fn start_load(&self, leader: usize, options: &str, file: &str) -> Service {
         let output = File::create(self.lab.programs.with_file_name(file)).unwrap();
-        let mut command = self.pgbench(&format!("-n -T 100000 -P 1 {options}"));
+        let mut command = self.pgbench(leader, &format!("-n -T 100000 -P 1 {options}"));
         Service(command.stdout(output.try_clone().unwrap()).stderr(output).spawn().unwrap())
     }
 
@@ -128,9 +128,9 @@ impl<'a> Usual<'a> {
         assert!(load.0.try_wait().unwrap().is_none(), "the load has ended: {}{}", printed(), self.lab.logs());
     }
 
-    /// Fills pgbench's tables. A scale of 67 is 1 GB.
+    /// Fills pgbench's tables. A scale of 67 is 1 GB. Rows from the client are frozen at once, which halves the WAL.
     fn create_tables(&self, scale: u64) {
-        let output = self.pgbench(&format!("-i -q -I dtGvp -s {scale}")).output().unwrap();
+        let output = self.pgbench(self.writing_host(), &format!("-i -q -I dtgvp -s {scale}")).output().unwrap();
         assert!(output.status.success(), "{}", text(&output));
     }
 

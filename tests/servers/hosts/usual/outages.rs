@@ -49,7 +49,7 @@ fn print_row(who: &str, event: Event, rounds: &[Measurement]) {
 fn changes() -> String {
     let connections = 100 + setting("PGHERD_BENCH_CONNECTIONS", 0);
     format!(
-        "-s ttl=20 -p shared_buffers=2GB -p max_wal_size=8GB -p checkpoint_timeout=15min -p max_connections={connections}"
+        "-s ttl=20 -p shared_buffers=2GB -p max_wal_size=4GB -p checkpoint_timeout=15min -p max_connections={connections}"
     )
 }
 
@@ -69,7 +69,7 @@ impl Usual<'_> {
         (0..3).for_each(|step| drop(self.sql((leader + step) % 3, "CHECKPOINT")));
         let (connections, mut load) = (setting("PGHERD_BENCH_CONNECTIONS", 0), Vec::new());
         if connections > 0 {
-            load.push(self.start_load(&format!("-S -R 20 -c {connections}"), "idle"));
+            load.push(self.start_load(leader, &format!("-S -R 20 -c {connections}"), "idle"));
             let sessions =
                 format!("SELECT count(*) >= {connections} FROM pg_stat_activity WHERE application_name = 'pgbench'");
             self.until("sessions", || self.sql(leader, &sessions) == "t");
@@ -79,7 +79,7 @@ impl Usual<'_> {
             sleep(Duration::from_secs(4));
             return (load, None);
         }
-        load.push(self.start_load("-c 8", "busy"));
+        load.push(self.start_load(leader, "-c 8", "busy"));
         sleep(Duration::from_secs(setting("PGHERD_BENCH_SECONDS", 20)));
         let rates = self.rates();
         (load, Some(median(rates[rates.len() / 2..].to_vec())))
@@ -126,8 +126,8 @@ impl Usual<'_> {
             Event::BusyCrash => it.signal_postmaster(leader, Signal::SIGKILL),
         });
         drop(load);
-        let (load, since) = (rate.map(|_| self.start_load("-c 8", "busy")), stopped.elapsed().as_secs_f64());
-        let new = self.writing_host();
+        let new = self.writer.rows_since(stopped).last().unwrap().host;
+        let (load, since) = (rate.map(|_| self.start_load(new, "-c 8", "busy")), stopped.elapsed().as_secs_f64());
         let streams = "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming'";
         self.until("two standbys", || self.sql(new, streams) == "2");
         let streaming = stopped.elapsed().as_secs_f64();

@@ -135,8 +135,8 @@ fn with_changes_of_the_leader() {
         let mut backups = BTreeSet::new();
         for turn in 0..count {
             let (began, timeline) = (Instant::now(), cluster.timeline());
-            let mut load = cluster.start_load(LOAD, "load");
             let leader = cluster.settle();
+            let mut load = cluster.start_load(leader, LOAD, "load");
             sleep(period / 2);
             cluster.assert_runs(&mut load, "load");
             samples.push(sample(cluster.lab));
@@ -144,7 +144,7 @@ fn with_changes_of_the_leader() {
             assert_eq!(cluster.timeline(), timeline, "a failover without a cause{}", cluster.lab.logs());
             let struck = Instant::now();
             let way = cluster.change_leader(leader, turn);
-            let _load = cluster.start_load(LOAD, "load");
+            let _load = cluster.start_load(cluster.writing_host(), LOAD, "load");
             cluster.settle();
             let pause = cluster.writer.longest_pause_since(struck);
             println!(
@@ -175,7 +175,7 @@ fn beside_starved_processors_and_a_slow_disk() {
         let mut cluster = create(lab);
         let (leader, timeline) = (cluster.settle(), cluster.timeline());
         let (began, interruptions, mut load) =
-            (Instant::now(), cluster.writer.interruptions(), cluster.start_load(LOAD, "load"));
+            (Instant::now(), cluster.writer.interruptions(), cluster.start_load(leader, LOAD, "load"));
         let hog = |script: &str| {
             let mut command = Command::new("sh");
             command.args(["-c", script]).current_dir(cluster.lab.programs.parent().unwrap()).stderr(Stdio::null());
