@@ -79,21 +79,11 @@ pub(super) fn way_back(target: Target<'_>) -> Step {
     target.ctl("upgrade", &["--back"]).remark("continues with the old version")
 }
 
-/// A member that may lead when its server has started, and whose WAL may end after that of each running server.
+/// A member that may lead when its server has started. Its WAL on disk is no reason not to wait: the end may be later
+/// than its agent can tell, and its vote may complete the quorum.
 fn returning(survey: &Survey) -> Option<MemberName> {
-    let answers = survey.answers();
-    let running = answers.values().filter_map(|answer| match answer {
-        PeerAnswer::Answered { timeline, position, .. } => Some((*timeline, *position)),
-        PeerAnswer::Returning { .. } | PeerAnswer::Unverified(_) | PeerAnswer::Unreachable(_) => None,
-    });
-    let furthest = running.max();
-    let may_have_more = |answer: &PeerAnswer| match answer {
-        PeerAnswer::Returning { wal, tags } => {
-            !tags.nofailover() && wal.end.is_none_or(|end| Some((wal.timeline, end)) > furthest)
-        }
-        PeerAnswer::Answered { .. } | PeerAnswer::Unverified(_) | PeerAnswer::Unreachable(_) => false,
-    };
-    answers.iter().find(|(_, answer)| may_have_more(answer)).map(|(name, _)| name.clone())
+    let returns = |answer: &PeerAnswer| matches!(answer, PeerAnswer::Returning { tags, .. } if !tags.nofailover());
+    survey.answers().iter().find(|(_, answer)| returns(answer)).map(|(name, _)| name.clone())
 }
 
 /// `awaited`: the member of [`Vacancy::Returning`].

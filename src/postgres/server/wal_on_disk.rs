@@ -53,13 +53,14 @@ async fn read(inner: &ServerInner, control: &ControlData) -> WalOnDisk {
         Some(end) => Some(end),
         None => waldump::wal_end(installation, control).await,
     };
+    if end.is_none()
+        && let Some((timeline, end)) = waldump::later_end(installation, control).await
+        && end >= control.min_recovery
+    {
+        return WalOnDisk { end: Some(end), timeline: Some(timeline), returns: false };
+    }
     // A standby has replayed at least this much, perhaps on a later timeline than that of its last checkpoint.
     let replayed = Some(control.min_recovery).filter(|replayed| *replayed != Lsn::ZERO && Some(*replayed) > end);
     let timeline = if replayed.is_some() { control.min_recovery_timeline } else { control.checkpoint_timeline };
-    // A primary that is lost before its first checkpoint has written on from there.
-    let written = match (end, replayed, timeline) {
-        (None, Some(replayed), Some(timeline)) => waldump::end_after(installation, timeline, replayed).await,
-        _ => None,
-    };
-    WalOnDisk { end: written.or(replayed).or(end), timeline, returns: false }
+    WalOnDisk { end: replayed.or(end), timeline, returns: false }
 }

@@ -1,5 +1,6 @@
 //! Reads single WAL records, and counts transactions, with `pg_waldump`.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::PathBuf;
@@ -11,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use pgherd_cluster::{ControlData, Lsn, Timeline};
 
 use super::archive_gap::is_ready;
-use super::wal_files::{segment_name, segment_size};
+use super::wal_files::{segment_name, segment_size, segment_start, segment_timeline};
 use crate::installation::Installation;
 use crate::processes::programs::ProgramOutput;
 use crate::{PgError, blocking};
@@ -132,9 +133,24 @@ pub async fn wal_end(installation: &Installation, control: &ControlData) -> Opti
     end_after(installation, timeline, control.checkpoint).await
 }
 
+/// The last timeline in `pg_wal` with its end, if that timeline began after the last checkpoint. The server was
+/// promoted, or has followed a new leader, shortly before it was lost.
+pub(crate) async fn later_end(installation: &Installation, control: &ControlData) -> Option<(Timeline, Lsn)> {
+    let files = std::fs::read_dir(installation.wal_dir()).ok()?.flatten();
+    let segments = files.filter_map(|entry| entry.file_name().into_string().ok());
+    // The last segments of a timeline may be recycled ones, without records.
+    let (timeline, Reverse(first)) =
+        segments.filter_map(|name| Some((segment_timeline(&name)?, Reverse(name)))).max()?;
+    if timeline <= control.checkpoint_timeline? {
+        return None;
+    }
+    let start = segment_start(&first, segment_size(installation).await.ok()?)?;
+    Some((timeline, end_after(installation, timeline, start).await?))
+}
+
 /// The end of the last complete record of this timeline that begins at `start` or later. `None`: there is none, or it
 /// cannot be determined.
-pub(crate) async fn end_after(installation: &Installation, timeline: Timeline, start: Lsn) -> Option<Lsn> {
+async fn end_after(installation: &Installation, timeline: Timeline, start: Lsn) -> Option<Lsn> {
     let program =
         installation.tool("pg_waldump").in_c_locale().env("PGDATA", installation.data_dir().display().to_string());
     let program = program.args(["--quiet", "-t", &timeline.to_string(), "-s", &start.to_string()]);

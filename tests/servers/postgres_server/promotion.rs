@@ -148,20 +148,29 @@ fn no_client_holds_up_a_standby_that_is_needed() {
 }
 
 #[test]
-fn the_wal_of_a_primary_that_is_lost_before_its_first_checkpoint_is_read_to_its_end() {
+fn the_wal_of_a_server_that_is_lost_before_the_first_checkpoint_of_its_timeline_is_read_to_its_end() {
     run(async {
         let primary = PostgresFixture::primary("a", |_| {}).await;
-        let node = PostgresFixture::standby("b", &primary, |_| {}).await;
+        let promoted = PostgresFixture::standby("b", &primary, |_| {}).await;
+        let follower = PostgresFixture::standby("c", &promoted, |_| {}).await;
         let checkpointer =
-            node.text("SELECT pid::text FROM pg_stat_activity WHERE backend_type = 'checkpointer'").await;
+            promoted.text("SELECT pid::text FROM pg_stat_activity WHERE backend_type = 'checkpointer'").await;
         assert!(process_tree::signal(checkpointer.parse().unwrap(), Signal::SIGSTOP));
-        assert!(node.server.promote(TIMEOUT, &no_cancel()).await.unwrap());
-        node.execute("CREATE TABLE public.t AS SELECT generate_series(1, 1000)").await;
-        let written: Lsn = node.text("SELECT pg_current_wal_flush_lsn()::text").await.parse().unwrap();
-        postgres::kill(node.server.installation());
-        let seen = node.until("the end of the WAL", |seen| seen.wal_on_disk.is_some_and(|it| it.end.is_some())).await;
-        let wal = seen.wal_on_disk.unwrap();
-        assert_eq!(seen.control.unwrap().checkpoint_timeline, Some(Timeline(1)));
-        assert!(wal.timeline == Some(Timeline(2)) && wal.end >= Some(written), "{wal:?}, but {written} is written");
+        assert!(promoted.server.promote(TIMEOUT, &no_cancel()).await.unwrap());
+        promoted.execute("CREATE TABLE public.t AS SELECT generate_series(1, 1000)").await;
+        let written: Lsn = promoted.text("SELECT pg_current_wal_flush_lsn()::text").await.parse().unwrap();
+        let has_all = format!("SELECT (pg_last_wal_receive_lsn() >= '{written}')::text");
+        let mut wait = Wait::at_most(TIMEOUT);
+        while follower.text(&has_all).await != "true" {
+            assert!(wait.pause().await, "the standby does not follow the new timeline");
+        }
+        for node in [follower, promoted] {
+            postgres::kill(node.server.installation());
+            let has_end = |seen: &InstanceState| seen.wal_on_disk.is_some_and(|it| it.end.is_some());
+            let seen = node.until("the end of the WAL", has_end).await;
+            let wal = seen.wal_on_disk.unwrap();
+            assert_eq!(seen.control.unwrap().checkpoint_timeline, Some(Timeline(1)));
+            assert!(wal.timeline == Some(Timeline(2)) && wal.end >= Some(written), "{wal:?}, but {written} is written");
+        }
     });
 }

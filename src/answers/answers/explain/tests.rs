@@ -260,12 +260,12 @@ fn a_failover_by_hand_is_proposed_to_the_running_server_with_the_most_wal() {
 }
 
 #[test]
-fn a_starting_server_with_more_wal_comes_before_a_failover_by_hand() {
+fn a_starting_server_comes_before_a_failover_by_hand() {
     for (wal, is_awaited) in [
         (json!({"returns": true, "timeline": 1, "end": 2000}), true),
-        (json!({"returns": true, "timeline": 2, "end": 900}), true),
         (json!({"returns": true}), true),
-        (json!({"returns": true, "timeline": 1, "end": 900}), false),
+        (json!({"returns": true, "timeline": 1, "end": 900}), true),
+        (json!({"returns": false, "timeline": 1, "end": 900}), false),
     ] {
         let mut survey = without_a();
         let status = json!({"state": "stopped", "wal_on_disk": wal}).to_string();
