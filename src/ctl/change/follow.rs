@@ -21,6 +21,8 @@ const ASK_AFTER: Duration = Duration::from_secs(2);
 /// Observes one cluster from the beginning of a change.
 pub(crate) struct Follower {
     progress: ClusterProgress,
+    /// The names and REST URLs of the members at the beginning. The key of a lost member may expire during the change.
+    addresses: Vec<(String, String)>,
     began: Instant,
     timeline: Option<Timeline>,
     limit: Duration,
@@ -35,6 +37,7 @@ impl Follower {
         let timing = ClusterTiming::of(view);
         Self {
             progress: ClusterProgress::new(session.groups(), view),
+            addresses: survey::addresses(view),
             began: Instant::now(),
             timeline: view.leader_member().and_then(|leader| leader.timeline()),
             // A member may have to wait for the next cycle of another one, twice.
@@ -105,7 +108,7 @@ impl Follower {
             self.has_seen_ready_leader |= ClusterProgress::has_ready_leader(&view);
             let missing = self.progress.missing(session.groups(), &view);
             if !missing.is_empty() && silent.is_none() && began.elapsed() >= ASK_AFTER {
-                let names = silent.insert(silent_members(session, &view).await?);
+                let names = silent.insert(silent_members(session, &view, self.addresses.clone()).await?);
                 names.iter().for_each(|name| self.progress.give_up(name));
             }
             let is_done = missing.is_empty() && {
@@ -153,8 +156,12 @@ impl Follower {
 }
 
 /// The members whose agents do not answer. None if that of the leader is among them: the fault may be this computer's.
-async fn silent_members(session: &ClusterSession<'_>, view: &ClusterView) -> Result<Vec<String>, CtlError> {
-    let replies = survey::ask(session.context(), survey::addresses(view)).await?.into_iter();
+async fn silent_members(
+    session: &ClusterSession<'_>,
+    view: &ClusterView,
+    addresses: Vec<(String, String)>,
+) -> Result<Vec<String>, CtlError> {
+    let replies = survey::ask(session.context(), addresses).await?.into_iter();
     let silent = Vec::from_iter(replies.filter(|reply| reply.status.is_err()).map(|reply| reply.member));
     let has_leader = view.leader_name().is_some_and(|leader| !silent.contains(&leader.to_string()));
     Ok(if has_leader { silent } else { Vec::new() })

@@ -53,20 +53,25 @@ fn members_return_without_the_bucket_and_then_archive_everything() {
     });
 }
 
+/// With the short `ttl`, the member key of the standby expires during the command.
 #[test]
 fn a_switchover_does_not_wait_for_a_lost_standby() {
     lab::run(|lab| {
-        let mut cluster = Usual::create(lab, false, "-s ttl=60 -p shared_buffers=64MB");
-        let leader = cluster.settle();
-        let lost = (leader + 1) % 3;
-        cluster.lose_host(lost);
-        cluster.lab.step("switchover", 15, |lab| {
-            let output = lab.ctl(leader, &["switchover", CLUSTER, "--yes"]);
-            let is_named = text(&output).contains(&format!("not whole again yet: {} does not answer", name(lost)));
-            println!("{}", text(&output));
-            assert!(output.status.success() && is_named, "{}{}", text(&output), lab.logs());
-        });
-        assert_eq!(cluster.writing_host(), (leader + 2) % 3);
+        let mut cluster = Usual::create(lab, false, "-p shared_buffers=64MB");
+        for changes in ["-s ttl=8 -s loop_wait=2 -s retry_timeout=3", "-s ttl=60"] {
+            cluster.lab.succeeds(0, &words(&format!("edit-config --yes {changes}")));
+            let leader = cluster.settle();
+            let lost = (leader + 1) % 3;
+            cluster.lose_host(lost);
+            cluster.lab.step(changes, 20, |lab| {
+                let output = lab.ctl(leader, &["switchover", CLUSTER, "--yes"]);
+                let is_named = text(&output).contains(&format!("again yet: {} does not answer", name(lost)));
+                assert!(output.status.success() && is_named, "{}{}", text(&output), lab.logs());
+            });
+            assert_eq!(cluster.writing_host(), (leader + 2) % 3);
+            cluster.boot(lost);
+            cluster.settle();
+        }
         cluster.lab.check_limits();
     });
 }
