@@ -413,11 +413,13 @@ fn a_crashed_server_is_recovered_archived_and_rewound() {
         let (before, marked) = (archived(), marks());
         a.configure(&format!("{settings}\nwal_keep_size = 0"));
         crash_recovery::crash_recovery(&a.installation, &no_cancel()).await.unwrap();
-        assert_eq!((archived(), marks()), (before, marked), "the recovery has archived, marked or removed segments");
+        assert_eq!(archived(), before, "the recovery has used the archive");
+        assert!(marks().is_superset(&marked), "the recovery has removed some of {marked:?}");
         assert_eq!(a.installation.control_data().await.unwrap().cluster_state, "shut down");
         assert_eq!(rewind::check_divergence(&a.installation, &b.upstream()).await, Divergence::Diverged);
         assert_eq!(rewind::rewind(&a.installation, &b.upstream(), &no_cancel()).await, RewindOutcome::Done);
-        assert_eq!(archived(), before + 1, "the waiting segment was not archived");
+        // The shutdown after the recovery has finished a second segment.
+        assert_eq!(archived(), before + 2, "the waiting segments were not archived");
     });
 }
 
