@@ -282,8 +282,15 @@ impl Explainer<'_> {
             let ttl = self.survey.settings.ttl.as_secs();
             return (vec![format!("if its agent has failed, its lease ends within {ttl} s")], None);
         }
-        let outlook = "if its agent has failed, the end of its lease brings no new leader".to_owned();
-        let vacancy = if self.survey.settings.pause { Vacancy::Paused } else { Vacancy::Stuck };
+        let vacancy = if self.survey.settings.pause { Vacancy::Paused } else { Vacancy::without_election(self.survey) };
+        let outlook = match &vacancy {
+            Vacancy::Returning(member) => format!("{member} is starting, and may take over when the lease has ended"),
+            Vacancy::Failsafe(_)
+            | Vacancy::Paused
+            | Vacancy::Upgrade { .. }
+            | Vacancy::Stuck
+            | Vacancy::Election(_) => "if its agent has failed, the end of its lease brings no new leader".to_owned(),
+        };
         (
             Vec::from_iter([outlook].into_iter().chain(self.obstacles())),
             vacancy.way_out(self.survey, self.facts.target()),

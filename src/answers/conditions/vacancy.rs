@@ -41,9 +41,13 @@ impl Vacancy {
             Self::Upgrade { member: view.sync.leader.clone().unwrap_or_default(), version: upgrade.version }
         } else {
             let (_, turns) = succession(survey, &ForecastInput { view, settings: &survey.settings, answers: &answers });
-            let without_election = || returning(survey).map_or(Self::Stuck, Self::Returning);
-            turns.into_iter().next().map_or_else(without_election, Self::Election)
+            turns.into_iter().next().map_or_else(|| Self::without_election(survey), Self::Election)
         }
+    }
+
+    /// The reason if no member whose server runs can take over.
+    pub(crate) fn without_election(survey: &Survey) -> Self {
+        returning(survey).map_or(Self::Stuck, Self::Returning)
     }
 
     /// A sentence without a full stop.
@@ -67,8 +71,7 @@ impl Vacancy {
             Self::Failsafe(primary) => Some(Step::say(format!("check the connection between {primary} and the DCS"))),
             Self::Paused => Some(target.ctl("resume", &[])),
             Self::Upgrade { .. } => Some(way_back(target)),
-            Self::Returning(member) => failover_by_hand(survey, target, Some(member)),
-            Self::Stuck => failover_by_hand(survey, target, None),
+            Self::Returning(_) | Self::Stuck => failover_by_hand(survey, target),
             Self::Election(_) => Some(target.ctl("wait", &["--for", "leader"])),
         }
     }
@@ -86,8 +89,7 @@ fn returning(survey: &Survey) -> Option<MemberName> {
     survey.answers().iter().find(|(_, answer)| returns(answer)).map(|(name, _)| name.clone())
 }
 
-/// `awaited`: the member of [`Vacancy::Returning`].
-fn failover_by_hand(survey: &Survey, target: Target<'_>, awaited: Option<&MemberName>) -> Option<Step> {
+fn failover_by_hand(survey: &Survey, target: Target<'_>) -> Option<Step> {
     let (members, answers) = (&survey.view.members, survey.answers());
     if members.iter().any(|member| survey.status(&member.name).and_then(advice).is_some()) {
         return None;
@@ -112,8 +114,8 @@ fn failover_by_hand(survey: &Survey, target: Target<'_>, awaited: Option<&Member
     let force = (!sync.is_empty() && !sync.matches(best)).then_some("--force");
     let arguments = Vec::from_iter(["--candidate", best].into_iter().chain(force));
     let failover = target.ctl("failover", &arguments);
-    Some(match awaited {
+    Some(match returning(survey) {
         Some(name) => failover.lead(format!("wait for {name}; only if it does not start")).remark("may lose rows"),
-        None => failover.remark("may lose rows; no other candidate has more WAL"),
+        None => failover.remark("may lose rows that only a silent or stopped member has"),
     })
 }

@@ -267,13 +267,19 @@ fn a_starting_server_comes_before_a_failover_by_hand() {
         (json!({"returns": true, "timeline": 1, "end": 900}), true),
         (json!({"returns": false, "timeline": 1, "end": 900}), false),
     ] {
-        let mut survey = without_a();
-        let status = json!({"state": "stopped", "wal_on_disk": wal}).to_string();
-        survey.statuses.insert("c".into(), Ok(NodeStatus::parse(&status).unwrap()));
-        let Explanation { answer, next, .. } = explain(&survey, &Question::Leader, &BTreeMap::new(), 1_000);
-        let failover = next.iter().find(|step| step.contains("failover demo --candidate b")).unwrap();
-        let seen = (answer.contains("c is starting"), failover.starts_with("wait for c"));
-        assert_eq!(seen, (is_awaited, is_awaited), "{wal}: {answer}; {failover}");
+        let silent_leader = pgherd_cluster().with(|view| view.status.optime = Some(Lsn(9_000_000)));
+        let mut with_key = survey([("b", 1000), ("c", 1100)], silent_leader);
+        with_key.statuses.insert("a".into(), Err("timed out".into()));
+        for mut survey in [without_a(), with_key] {
+            let status = json!({"state": "stopped", "wal_on_disk": wal}).to_string();
+            survey.statuses.insert("c".into(), Ok(NodeStatus::parse(&status).unwrap()));
+            let Explanation { answer, reasons, next, .. } =
+                explain(&survey, &Question::Leader, &BTreeMap::new(), 1_000);
+            let failover = next.iter().find(|step| step.contains("failover demo --candidate b"));
+            let is_named = reasons.iter().chain([&answer]).any(|line| line.contains("c is starting"));
+            let seen = (is_named, failover.map(|step| step.starts_with("wait for c")));
+            assert_eq!(seen, (is_awaited, Some(is_awaited)), "{wal}: {answer}; {reasons:?}; {next:?}");
+        }
     }
 }
 
