@@ -42,7 +42,7 @@ fn members_return_without_the_bucket_and_then_archive_everything() {
             cause(&mut cluster, leader);
             cluster.streaming_leader();
             cluster.lab.record(fault, seconds, began.elapsed());
-            // A request to the bucket that nobody ends takes several minutes.
+            // Without a time limit, pgBackRest waits several minutes for a dead bucket.
             assert!(began.elapsed() < Duration::from_secs(120), "{fault}{}", cluster.lab.logs());
         }
         cluster.line.as_ref().unwrap().cut(false);
