@@ -22,13 +22,14 @@ use pgherd_answers::answers::failsafe::barred_by_failsafe;
 use pgherd_answers::documents::{ChanceWord, MemberChance};
 use pgherd_answers::view::{ClusterTiming, Groups, Mode};
 
+mod abandoned_wal;
 mod chances;
 mod consumers;
 mod reach;
 mod site;
 
-/// How long the question whether the leader lives may delay a failover.
-const LEADER_LIMIT: Duration = Duration::from_secs(1);
+/// How long a question to a silent member may delay a failover.
+const SILENCE_LIMIT: Duration = Duration::from_secs(1);
 
 /// Asks the user, sends the request, and reports the result.
 pub(crate) async fn hand_over(
@@ -49,6 +50,9 @@ pub(crate) async fn hand_over(
         return Err(CtlError::new(why).next(next));
     }
     session.check_commits(&view, &[Intent::Handover(candidate)], is_forced).await?;
+    if kind == HandoverKind::Failover {
+        abandoned_wal::protect(context, &session, &view, &plan, is_forced).await?;
+    }
     if context.extended.dry_run
         && let Some(why) = refusal(context, &session, &view, &plan).await?
     {
@@ -105,7 +109,7 @@ async fn warn_of_unknown_loss(
         return Ok(());
     }
     let is_silent = match view.leader_member().and_then(Member::api_url).filter(|_| kind == HandoverKind::Failover) {
-        Some(api_url) => session.context().api(LEADER_LIMIT)?.get(api_url, None).await.is_err(),
+        Some(api_url) => session.context().api(SILENCE_LIMIT)?.get(api_url, None).await.is_err(),
         None => false,
     };
     plans::unknown_loss(kind, view, is_silent).map_or(Ok(()), |text| session.warn(text))

@@ -1,5 +1,6 @@
 //! Commands that change a cluster, run against an in-memory DCS and members with scripted responses.
 
+mod abandoned_wal;
 mod binary;
 mod closed_pipe;
 mod commits;

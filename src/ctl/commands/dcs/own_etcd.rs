@@ -245,7 +245,10 @@ async fn wait_for_leader(session: &ClusterSession<'_>) -> Result<Exit, CtlError>
         session.problem(&format!("no member runs{place}"), Some("pgherdctl runbook group-lost"))?;
         return Ok(Exit::Partly);
     }
-    let next = format!("choose the member with the most WAL in `list`: pgherdctl failover {cluster} --candidate NAME");
+    let next = format!(
+        "choose the member with the most WAL in `list`, and lose the commits that only the lost hosts have: pgherdctl \
+         failover {cluster} --candidate NAME"
+    );
     session.problem(
         &format!("no member has taken over by itself{place}"),
         Some(&advice_in_group(&next, cluster, session.groups())),

@@ -1,0 +1,72 @@
+//! A failover by hand abandons the WAL of a member that answers only if the operator was told, and has agreed.
+
+use pgherd::ctl::Personality;
+use serde_json::{Value, json};
+
+use crate::cli_changes::fake_cluster::FakeCluster;
+use crate::cli_changes::fake_member::FakeResponse;
+
+fn standby(timeline: u32, end: u64) -> Value {
+    json!({"state": "running", "role": "replica", "timeline": timeline, "xlog": {"received_location": end}})
+}
+
+fn stopped(end: u64, returns: bool) -> Value {
+    json!({"state": "stopped", "wal_on_disk": {"end": end, "timeline": 2, "returns": returns}})
+}
+
+/// The leader pg1 has no status, the candidate pg2 has 2048 bytes of timeline 2, and pg3 has this status.
+async fn cluster(config: &Value, other: &Value) -> FakeCluster {
+    let cluster = FakeCluster::healthy().await;
+    for (key, value) in config.as_object().unwrap() {
+        cluster.edit("config", key, value.clone());
+    }
+    cluster.edit("sync", "leader", "pg1".into());
+    cluster.edit("sync", "sync_standby", "pg2,pg3".into());
+    for (name, status) in [("pg2", &standby(2, 2_048)), ("pg3", other)] {
+        cluster.member(name).respond_to("GET /patroni", FakeResponse::Status(200, status.to_string()));
+    }
+    cluster.member("pg1").respond_to("POST /failover", FakeResponse::Status(412, "sent".to_owned()));
+    cluster
+}
+
+/// Whether the request was sent, and all that was printed.
+async fn fail_over(cluster: &FakeCluster, option: Option<&str>, input: &str) -> (bool, String) {
+    let arguments = Vec::from_iter(["failover", "demo", "--candidate", "pg2"].into_iter().chain(option));
+    let output = cluster.run(Personality::Pgherdctl, &arguments, input).await;
+    (cluster.requests().iter().any(|line| line.contains("POST /failover")), output.stdout + &output.stderr)
+}
+
+#[tokio::test]
+async fn a_member_that_is_ahead_is_named() {
+    let quorum = json!({"synchronous_mode": "quorum"});
+    let primary = json!({"state": "running", "role": "primary", "timeline": 3, "xlog": {"location": 4_096}});
+    let cases = [
+        (&quorum, standby(2, 2_058), Some("pg3 has 10 B more WAL")),
+        (&quorum, standby(3, 1_024), Some("pg3 has WAL of the later timeline 3")),
+        (&quorum, stopped(2_058, false), Some("pg3 has 10 B more WAL")),
+        (&quorum, stopped(1_024, true), Some("pg3 is starting")),
+        (&json!({}), standby(2, 2_058), Some("pg3 has 10 B more WAL")),
+        (&quorum, standby(2, 2_048), None),
+        (&quorum, standby(1, 4_096), None),
+        (&quorum, stopped(1_024, false), None),
+        (&quorum, primary, None),
+        (&json!({"synchronous_mode": true}), standby(2, 2_058), None),
+        (&json!({"standby_cluster": {"host": "source"}}), standby(2, 2_058), None),
+    ];
+    for (config, other, named) in cases {
+        let (is_sent, said) = fail_over(&cluster(config, &other).await, Some("--yes"), "").await;
+        assert_eq!(is_sent, named.is_none(), "{config} {other}: {said}");
+        assert!(named.is_none_or(|text| said.contains(text)), "{config} {other}: {said}");
+    }
+}
+
+#[tokio::test]
+async fn only_force_or_a_second_answer_gives_the_wal_up() {
+    let cases =
+        [(Some("--yes"), "", false), (Some("--force"), "", true), (None, "y\nn\n", false), (None, "y\ny\n", true)];
+    for (option, input, expected) in cases {
+        let cluster = cluster(&json!({"synchronous_mode": "quorum"}), &standby(2, 2_058)).await;
+        let (is_sent, said) = fail_over(&cluster, option, input).await;
+        assert!(is_sent == expected && said.contains("pg3 has 10 B more WAL"), "{option:?} {input:?}: {said}");
+    }
+}
