@@ -481,7 +481,12 @@ fn record_takeover(cx: &mut Context<'_>, takeover: &mut Takeover, timeline: Time
         Some(recorded) => recorded.pause_ms,
         // This agent has not seen the last leader, so the outage began an unknown time before its start.
         None if is_own || takeover.from.is_none() => None,
-        None => Some(takeover.estimated_pause(old, at_ms, free_ms, ttl_ms)),
+        None => {
+            // A DCS that starts with this agent begins the lease of a leader anew, however long ago that has failed.
+            let is_seen = |pause_ms: &u64| pause_ms.saturating_add(RELEASE_MS) < writable_ms;
+            let is_replayed = takeover.last_commit(at_ms, free_ms, ttl_ms).is_some();
+            Some(takeover.estimated_pause(old, at_ms, free_ms, ttl_ms)).filter(|ms| is_replayed || is_seen(ms))
+        }
     };
     // Unless its commits waited for a standby, a deposed leader has accepted writes that this member does not have.
     let frozen = end.as_ref().filter(|_| takeover.is_deposed && !is_synchronous);

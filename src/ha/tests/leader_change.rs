@@ -336,6 +336,27 @@ fn a_new_primary_starts_a_new_segment_once_unless_the_old_one_was_shut_down() {
 }
 
 #[test]
+fn an_outage_from_before_the_start_of_the_agent_is_known_only_by_the_last_commit() {
+    // Seconds before the election: the start of the agent, and the last commit; the expected outage.
+    for (started, commit, expected) in
+        [(100, None, Some(30)), (31, None, None), (31, Some(500), None), (31, Some(50), Some(50))]
+    {
+        let mut it = scenario("b", cluster().build()).running(false);
+        (it.seen.now_ms, it.seen.wall_ms) = (started * 1_000, 1_800_000_000_000);
+        it.memory = it.decide().memory;
+        let replayed = commit.map(|ago: i64| jiff::Timestamp::from_millisecond(it.seen.wall_ms - ago * 1_000).unwrap());
+        it.seen.instance.monitor.as_mut().unwrap().replayed_timestamp = replayed.map(|at| at.to_string());
+        let gone = |cluster: ClusterBuilder| cluster.with(|view| view.members.retain(|member| member.name != "a"));
+        it.seen.view = Snapshot::Read(Arc::new(gone(cluster().unlocked()).build()));
+        let decision = it.play(&[dead_leader, acquired]);
+        let mut leads = promoted(it, decision, gone(cluster().leader("b")).build());
+        leads.seen.wall_ms += 300;
+        let pause_ms = recorded(&leads.play(&[kept, history_read])).unwrap().pause_ms;
+        assert_eq!(pause_ms.map(|ms| ms / 1_000), expected, "{started}, {commit:?}");
+    }
+}
+
+#[test]
 fn without_a_report_cause_and_pause_are_estimated_and_completed_later() {
     let gone = |cluster: ClusterBuilder| cluster.with(|view| view.members.retain(|member| member.name != "a"));
     let mut leads = takeover(cluster(), gone);
