@@ -93,10 +93,10 @@ fn missing(facts: &Facts<'_>, part: &Part, member: &MissingMember, found: &mut F
         KnownFrom::Slot => (MEMBER_MISSING, "the leader keeps WAL for it"),
         KnownFrom::EarlierList => (MEMBER_GONE, "it was there earlier"),
     };
-    // The time counts from the first `list` on this computer that did not find the member.
+    // The time is that of the first `list` on this computer that did not find the member. It may have run since.
     let since: Option<Timestamp> = member.since.as_ref().and_then(|since| since.parse().ok());
     let age = since.map(|since| facts.now.saturating_sub(since.as_second())).filter(|age| *age > 0);
-    let age = age.map(|age| format!("for {} or longer; ", span(age))).unwrap_or_default();
+    let age = age.map(|age| format!("also {} ago; ", span(age))).unwrap_or_default();
     let condition = found.raise(kind, format!("{} is missing", member.name)).on(&member.name).within(part);
     condition.detail(format!("{age}{why}")).steps(facts.view.steps_for_missing(&member.name));
 }

@@ -37,6 +37,11 @@ fn lost(change: &LeaderChange) -> String {
     change.left_bytes.map(bytes).into_iter().chain(commits).collect::<Vec<_>>().join(", ")
 }
 
+/// A field of a line as text. The time of a line is null if no agent knows it.
+fn text(value: &Value) -> Option<String> {
+    Some(cell_text(&Some(value.clone()))).filter(|text| !text.is_empty() && !value.is_null())
+}
+
 impl Line<'_> {
     fn change(&self) -> Option<&LeaderChange> {
         self.operation?.leader_change.as_ref()
@@ -45,7 +50,7 @@ impl Line<'_> {
     /// Time, the new timeline as `list` shows it, leader, cause and cost. Without a record of the new leader, the cause
     /// is PostgreSQL's reason. For a promotion, that one only says that there was no recovery target.
     fn row(&self, next: Option<u64>, zone: &TimeZone) -> Vec<StyledCell> {
-        let [ended, _, reason, time, leader] = self.fields.each_ref().map(|value| cell_text(&Some(value.clone())));
+        let [ended, _, reason, time, leader] = self.fields.each_ref().map(|value| text(value).unwrap_or_default());
         let time = match time.parse::<Timestamp>() {
             Ok(time) => time.to_zoned(zone.clone()).strftime("%Y-%m-%d %H:%M").to_string(),
             Err(_) => time,
@@ -71,7 +76,6 @@ impl Line<'_> {
     }
 
     fn entry(&self) -> HistoryEntry {
-        let text = |value: &Value| Some(cell_text(&Some(value.clone()))).filter(|text| !text.is_empty());
         let [timeline, switch, reason, timestamp, leader] = self.fields;
         HistoryEntry {
             timeline: timeline.as_u64(),
@@ -175,5 +179,19 @@ pub fn as_pgherdctl(
                 format,
             )
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn a_time_that_no_agent_knows_is_left_empty() {
+        let fields = [json!(1), json!(9), json!(PROMOTED), Value::Null, json!("b")];
+        let line = Line { fields: &fields, lasted: None, operation: None, old_leader: None };
+        assert_eq!(line.entry().timestamp, None);
+        assert_eq!(line.row(Some(2), &TimeZone::UTC)[0], StyledCell::plain(String::new()));
     }
 }

@@ -68,11 +68,11 @@ async fn coordinator(context: &Context<'_>, cluster: &str) -> Option<MembersView
     Some(members(cluster, groups, &context.load(cluster, groups).await.ok()?, false))
 }
 
-/// The reasons for the latest decisions, by member. Only agents of pgherd have them.
+/// The reasons for the latest decisions, by member. Only agents of pgherd have them, after their first cycle.
 async fn decisions(client: &Client, survey: &Survey) -> BTreeMap<String, String> {
     let ask = async |it: &Member| Some((it.name.to_string(), decision(client, it.api_url()?).await.ok()?));
     let asked = survey.view.members.iter().filter(|it| it.runs_pgherd() && survey.status(&it.name).is_some());
-    join_all(asked.map(ask)).await.into_iter().flatten().collect()
+    join_all(asked.map(ask)).await.into_iter().flatten().filter(|(_, reason)| !reason.is_empty()).collect()
 }
 
 /// Asks the members that only the key `failsafe` still names. Another member may have taken such an address.
