@@ -23,9 +23,7 @@ fn after_refusal(code: RefusalCode) -> Option<&'static str> {
         RefusalCode::WouldNotStart => "correct that with `edit-config`, or in the member's file if it is set there",
         RefusalCode::NoBackup => "make one with `backup create`, or wait for the first one",
         RefusalCode::OutcomeUnknown => "see `list`: it may still be running",
-        RefusalCode::NoCandidate => {
-            "see in `list` which members are running, and which of them have the tag nofailover"
-        }
+        RefusalCode::NoCandidate => "`explain switchover` shows which members answer, and why they cannot lead",
         RefusalCode::CandidateNotSynchronous => "name the synchronous standby, or use failover to give up commits",
         RefusalCode::NoSynchronousStandby => "wait until `list` shows a synchronous standby",
         RefusalCode::EmptySite => "the agents there have ended, or do not reach the DCS: see `list`",

@@ -78,6 +78,9 @@ pub(crate) async fn ask_for_plan<Plan: DeserializeOwned>(
             let next = next_step(&answer).unwrap_or_default();
             Err(cannot(answer.text).with_exit(Exit::Denied).next(next))
         }
-        _ => Err(cannot(answer.text).next("nothing was changed; `backup list` shows the times that the backups cover")),
+        _ => {
+            let error = CtlError::new(format!("cluster {} refuses that", session.cluster)).because(answer.text);
+            Err(error.next("nothing was changed; if the time is the cause, `backup list` shows what the backups cover"))
+        }
     }
 }

@@ -56,7 +56,7 @@ async fn a_refusal_exits_1_and_says_what_to_do() {
     let output = run(&cluster, "switchover demo --force").await;
     assert_eq!((output.exit, output.stdout.as_str()), (1, ""));
     assert!(output.stderr.contains("error: Switchover failed, details: 412, switchover is not possible"), "{output:?}");
-    assert!(output.stderr.contains("\nnext: see in `list` which members are running"), "{output:?}");
+    assert!(output.stderr.contains("\nnext: `explain switchover` shows which members answer"), "{output:?}");
 
     cluster.member("pg1").respond_to("POST /switchover", response(503, "Switchover status unknown"));
     let output = run(&cluster, "switchover demo --force").await;
