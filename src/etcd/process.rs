@@ -93,7 +93,8 @@ fn arguments(settings: &EtcdSettings, start_as: &StartAs) -> Vec<String> {
     add("advertise-client-urls", &client);
     add("listen-peer-urls", &peer);
     add("initial-advertise-peer-urls", &peer);
-    add("auto-compaction-retention", "1");
+    // Only a server that has run for this time removes old revisions, so hosts that often restart need a short one.
+    add("auto-compaction-retention", "5m");
     add("logger", "zap");
     // The default only from 3.5 on. Without it, a server that returns deposes etcd's leader.
     add("pre-vote", "true");
