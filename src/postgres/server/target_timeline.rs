@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
+use crate::client::query;
 use crate::client::replication::parse_history;
 use crate::data::rewind::{check_divergence, timeline_beyond_fork};
 use crate::installation::Installation;
@@ -25,7 +26,7 @@ use crate::{PgError, configured};
 use pgherd_cluster::{ControlData, Divergence, HistoryLine, Lsn, Timeline, Upstream};
 
 use super::follow::timelines_of;
-use super::{ServerInner, blocking};
+use super::{QUERY_LIMIT, ServerInner, blocking};
 
 /// The search ends after so many history files: a faulty `restore_command` may succeed for every name.
 const MAX_SEARCHED: usize = 1_000;
@@ -92,7 +93,12 @@ async fn is_cluster_before(inner: &ServerInner, timeline: Timeline) -> bool {
         let known = inner.known.lock();
         (known.timeline, known.replayed.is_some(), known.upstream.clone())
     };
-    let present = if is_standby { timelines_of(inner, upstream.as_ref()).await.unwrap_or_default().pop() } else { own };
+    let present = if is_standby {
+        timelines_of(inner, upstream.as_ref()).await.unwrap_or_default().pop()
+    } else {
+        // A primary that is frozen or stopped may have been replaced.
+        inner.run_query(QUERY_LIMIT, |client| Box::pin(query::ping(client))).await.ok().and(own)
+    };
     present.is_some_and(|present| present < timeline)
 }
 

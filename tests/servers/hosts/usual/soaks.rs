@@ -165,6 +165,13 @@ fn with_changes_of_the_leader() {
         assert!(backups.len() as u64 > period.as_secs() * count / 360, "{backups:?}{}", cluster.lab.logs());
         cluster.assert_restorable();
         assert_level(&samples);
+        for host in 0..3 {
+            let log = fs::read_to_string(cluster.lab.dir(host).join("pgherd.log")).unwrap();
+            assert!(
+                !log.contains("which this cluster is not on"),
+                "a successor's timeline was taken for a foreign one"
+            );
+        }
     });
 }
 
