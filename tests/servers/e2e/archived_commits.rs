@@ -74,7 +74,13 @@ async fn a_new_leader_has_the_archived_commits_or_reports_them() {
         rows += kept;
         cluster.assert_rows(count(&cluster, new).await, rows.to_string());
         assert!(planned.status.success(), "{}", stderr(&planned));
-        assert!(said.status.success() && stderr(&said).contains("left behind"), "{fault}: {}", stderr(&said));
+        // A promotion may wait for a hanging archive for longer than the command waits for it.
+        let is_unknown = fault.contains("sleep") && said.status.code() == Some(8);
+        assert!(
+            (said.status.success() || is_unknown) && stderr(&said).contains("left behind"),
+            "{fault}: {}",
+            stderr(&said)
+        );
         std::fs::remove_file(cluster.path("fault")).unwrap();
         let is_reported = async || {
             let history = cluster.run_ctl(&["history", "-f", "json"]);

@@ -102,6 +102,8 @@ async fn clones_and_restored_copies_leave_publisher_and_archive_alone() {
 
     // The cluster itself goes back in time. It keeps its slot, and continues only when it is told to.
     cluster.wait_leader(LONG, |leader| leader == 0).await;
+    let is_planned = async || cluster.ctl(&["restore", "e2e", "--to-name", "one-row", "--dry-run"]).status.success();
+    cluster.until("a plan for the restore", LONG, is_planned).await;
     ctl(&cluster, &["restore", "e2e", "--to-name", "one-row", "--confirm", "e2e"]);
     assert_eq!(value(&cluster, 0, SUBSCRIPTION).await.as_deref(), Some("false s"));
     publisher.sql(0, "INSERT INTO t VALUES (3)").await.unwrap();
