@@ -14,17 +14,20 @@ fn stopped(end: u64, returns: bool) -> Value {
     json!({"state": "stopped", "wal_on_disk": {"end": end, "timeline": 2, "returns": returns}})
 }
 
-/// The leader pg1 has no status, the candidate pg2 has 2048 bytes of timeline 2, and pg3 has this status.
-async fn cluster(config: &Value, other: &Value) -> FakeCluster {
+fn answer(status: &Value) -> FakeResponse {
+    FakeResponse::Status(200, status.to_string())
+}
+
+/// The leader pg1 has no status, the candidate pg2 has 2048 bytes of timeline 2, and pg3 gives this answer.
+async fn cluster(config: &Value, other: FakeResponse) -> FakeCluster {
     let cluster = FakeCluster::healthy().await;
     for (key, value) in config.as_object().unwrap() {
         cluster.edit("config", key, value.clone());
     }
     cluster.edit("sync", "leader", "pg1".into());
     cluster.edit("sync", "sync_standby", "pg2,pg3".into());
-    for (name, status) in [("pg2", &standby(2, 2_048)), ("pg3", other)] {
-        cluster.member(name).respond_to("GET /patroni", FakeResponse::Status(200, status.to_string()));
-    }
+    cluster.member("pg2").respond_to("GET /patroni", answer(&standby(2, 2_048)));
+    cluster.member("pg3").respond_to("GET /patroni", other);
     cluster.member("pg1").respond_to("POST /failover", FakeResponse::Status(412, "sent".to_owned()));
     cluster
 }
@@ -54,7 +57,7 @@ async fn a_member_that_is_ahead_is_named() {
         (&json!({"standby_cluster": {"host": "source"}}), standby(2, 2_058), None),
     ];
     for (config, other, named) in cases {
-        let (is_sent, said) = fail_over(&cluster(config, &other).await, Some("--yes"), "").await;
+        let (is_sent, said) = fail_over(&cluster(config, answer(&other)).await, Some("--yes"), "").await;
         assert_eq!(is_sent, named.is_none(), "{config} {other}: {said}");
         assert!(named.is_none_or(|text| said.contains(text)), "{config} {other}: {said}");
     }
@@ -65,8 +68,26 @@ async fn only_force_or_a_second_answer_gives_the_wal_up() {
     let cases =
         [(Some("--yes"), "", false), (Some("--force"), "", true), (None, "y\nn\n", false), (None, "y\ny\n", true)];
     for (option, input, expected) in cases {
-        let cluster = cluster(&json!({"synchronous_mode": "quorum"}), &standby(2, 2_058)).await;
+        let cluster = cluster(&json!({"synchronous_mode": "quorum"}), answer(&standby(2, 2_058))).await;
         let (is_sent, said) = fail_over(&cluster, option, input).await;
         assert!(is_sent == expected && said.contains("pg3 has 10 B more WAL"), "{option:?} {input:?}: {said}");
+    }
+}
+
+#[tokio::test]
+async fn a_silent_standby_is_named_but_stops_no_failover() {
+    // What pg3 answers, the standbys in `/sync`, and the members that are named. pg4 has no key.
+    for (other, voters, named) in [
+        (answer(&standby(2, 2_048)), "pg2,pg3", None),
+        (FakeResponse::Hang, "pg2,pg3", Some("pg3")),
+        (FakeResponse::Close, "pg2", Some("pg3")),
+        (answer(&standby(2, 2_048)), "pg2,pg3,pg4", Some("pg4")),
+    ] {
+        let cluster = cluster(&json!({"synchronous_mode": "quorum"}), other).await;
+        cluster.edit("sync", "sync_standby", voters.into());
+        let (is_sent, said) = fail_over(&cluster, Some("--yes"), "").await;
+        let is_named = |name: &&str| said.contains(&format!("{name} does not answer, so it is unknown whether"));
+        let found = Vec::from_iter(["pg1", "pg2", "pg3", "pg4"].into_iter().filter(is_named));
+        assert_eq!((is_sent, found), (true, Vec::from_iter(named)), "{voters}: {said}");
     }
 }

@@ -1,6 +1,8 @@
 //! A failover by hand ignores the other members' WAL. It must not abandon WAL that can still be saved, unless the
 //! operator was told who has it, and has agreed.
 
+use std::collections::BTreeSet;
+
 use futures::future::join_all;
 
 use super::SILENCE_LIMIT;
@@ -10,9 +12,13 @@ use crate::plan::switchover::HandoverPlan;
 use crate::{Context, CtlError};
 use pgherd_answers::view::{Mode, bytes};
 use pgherd_api::NodeStatus;
-use pgherd_cluster::{ClusterView, Lsn, PeerAnswer, Timeline, WalOnDisk};
+use pgherd_cluster::{ClusterView, Lsn, MemberName, PeerAnswer, Timeline, WalOnDisk};
+
+/// The last timeline of a member's WAL, if the member reports it, and the end of that WAL.
+type WalEnd = (Option<Timeline>, Lsn);
 
 /// Refuses a failover to a candidate that is behind a member that answers, or asks once more. `--force` only warns.
+/// Silent members only cause a warning, because a failover by hand is the way out when they are lost.
 pub(super) async fn protect(
     context: &Context<'_>,
     session: &ClusterSession<'_>,
@@ -24,7 +30,15 @@ pub(super) async fn protect(
     let client = &context.api(SILENCE_LIMIT)?;
     let ask = async |(name, api_url): (String, String)| Some((name, client.node_status(&api_url).await.ok()?));
     let statuses = Vec::from_iter(join_all(addresses(view).into_iter().map(ask)).await.into_iter().flatten());
-    let ahead = members_ahead(&statuses, candidate);
+    // While a primary answers, the positions of its standbys still change.
+    let is_primary = |status: &NodeStatus| matches!(status.as_peer(), PeerAnswer::Answered { in_recovery: false, .. });
+    let own = statuses.iter().find(|(name, _)| name == candidate).and_then(|(_, status)| wal_end(status));
+    let Some(own) = own.filter(|_| !statuses.iter().any(|(_, status)| is_primary(status))) else { return Ok(()) };
+    for name in silent_standbys(view, &statuses) {
+        session
+            .warn(&format!("{name} does not answer, so it is unknown whether it has commits that {candidate} lacks"))?;
+    }
+    let ahead = members_ahead(&statuses, candidate, own);
     if ahead.is_empty() {
         return Ok(());
     }
@@ -45,14 +59,15 @@ fn may_lack_commits(view: &ClusterView, candidate: &str) -> bool {
     !mode.is_standby_cluster && !has_all
 }
 
-/// One sentence for each member that has, or may have, WAL that the candidate lacks. Nothing while a primary answers,
-/// because the positions of its standbys still change.
-fn members_ahead(statuses: &[(String, NodeStatus)], candidate: &str) -> Vec<String> {
-    let is_primary = |status: &NodeStatus| matches!(status.as_peer(), PeerAnswer::Answered { in_recovery: false, .. });
-    let own = statuses.iter().find(|(name, _)| name == candidate).and_then(|(_, status)| wal_end(status));
-    let Some((own_timeline, own_end)) = own.filter(|_| !statuses.iter().any(|(_, status)| is_primary(status))) else {
-        return Vec::new();
-    };
+/// The standbys without a status. `/sync` still names those whose keys have expired.
+fn silent_standbys<'a>(view: &'a ClusterView, statuses: &[(String, NodeStatus)]) -> BTreeSet<&'a MemberName> {
+    let names = view.members.iter().map(|member| &member.name).chain(&view.sync.voters);
+    let has_answered = |name: &MemberName| statuses.iter().any(|(answered, _)| name.matches(answered));
+    names.filter(|name| !view.has_lock(name) && !has_answered(name)).collect()
+}
+
+/// One sentence for each member that has, or may have, WAL that the candidate lacks.
+fn members_ahead(statuses: &[(String, NodeStatus)], candidate: &str, (own_timeline, own_end): WalEnd) -> Vec<String> {
     let sentence = |(name, status): &(String, NodeStatus)| {
         // The WAL of a starting server may end later than its agent can tell.
         if matches!(status.as_peer(), PeerAnswer::Returning { .. }) {
@@ -71,7 +86,7 @@ fn members_ahead(statuses: &[(String, NodeStatus)], candidate: &str) -> Vec<Stri
 }
 
 /// Where the WAL of a standby or a stopped server ends.
-fn wal_end(status: &NodeStatus) -> Option<(Option<Timeline>, Lsn)> {
+fn wal_end(status: &NodeStatus) -> Option<WalEnd> {
     if let PeerAnswer::Answered { timeline, position, .. } = status.as_peer() {
         return Some((timeline, position));
     }
