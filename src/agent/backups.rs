@@ -182,7 +182,12 @@ impl Backups {
             return Err("this member is not the leader; send the request to the leader, which makes the backups");
         }
         if !self.shared.leads_as_primary() {
+            let is_in_recovery = self.shared.role_changes().borrow().is_primary == Some(false);
             return Err(match self.shared.read(|state| state.settings.is_standby_cluster()) {
+                false if is_in_recovery => {
+                    "the promotion of this member, the leader, is not complete yet; try again when `pgherdctl list` \
+                     shows that it runs"
+                }
                 true => {
                     "this is a standby cluster; the cluster that it follows makes the backups. `pgherdctl clone` \
                      begins a new cluster from the earlier ones here"

@@ -328,6 +328,15 @@ impl SharedState {
         });
     }
 
+    /// Publishes the role at the beginning of a cycle. The rest of an observation is published at its end, but the tasks
+    /// that begin on a new primary must not find the timeline and the recovery from before the promotion.
+    pub(super) fn publish_observed_role(&self, instance: &InstanceState) {
+        if instance.is_primary() == Some(true) && self.role.borrow().is_primary != Some(true) {
+            self.update(|state| state.instance = instance.clone());
+        }
+        self.publish_role(instance.is_primary());
+    }
+
     /// Returns the member's role, and is notified of its changes.
     pub(super) fn role_changes(&self) -> watch::Receiver<RoleState> {
         self.role.subscribe()

@@ -8,7 +8,7 @@ use pgherd_cluster::builder::ClusterBuilder;
 use pgherd_cluster::fixtures::backup;
 use pgherd_cluster::operations::running::{RunOutcome, RunResult, RunState};
 use pgherd_cluster::restore::{RestoreOrder, RestoreTarget};
-use pgherd_cluster::{Monitor, Timeline};
+use pgherd_cluster::{InstanceState, Monitor, Timeline};
 use pgherd_config::backup::{BackupEngine, BackupTarget, PgBackRestConfig};
 use pgherd_config::fixtures::config;
 use pgherd_config::{BackupPolicy, Dynamic, PostgresConfig};
@@ -43,8 +43,26 @@ async fn a_leader_without_a_working_server_says_so() {
     assert!(refusal().starts_with("this member is not the leader"), "{}", refusal());
     lead(&backups, None);
     assert!(refusal().starts_with("PostgreSQL on this member, the leader, accepts no writes"), "{}", refusal());
+    lead(&backups, Some(false));
+    assert!(refusal().starts_with("the promotion of this member, the leader, is not complete"), "{}", refusal());
     lead(&backups, Some(true));
     assert!(backups.check_ready().is_ok());
+}
+
+#[tokio::test]
+async fn a_restore_is_planned_in_the_cycle_that_sees_the_promotion() {
+    let root = tempfile::tempdir().unwrap();
+    let backups = worker(&root.path().join("data"));
+    let server = |in_recovery| {
+        let monitor = Monitor { timeline: Some(Timeline(1)), in_recovery, is_archiving: true, ..Monitor::default() };
+        InstanceState { monitor: Some(monitor), ..InstanceState::default() }
+    };
+    backups.shared.update(|state| state.instance = server(true));
+    lead(&backups, Some(false));
+    backups.shared.publish_observed_role(&server(false));
+    backups.state.lock().checks.is_read = true;
+    let refusal = format!("{:?}", backups.check(&mut Order::Drill { backup: None }, BackupWork::Drill).await);
+    assert!(refusal.contains("the repository could not be read yet"), "{refusal}");
 }
 
 #[tokio::test]

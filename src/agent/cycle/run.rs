@@ -250,7 +250,7 @@ impl Runner {
         if instance.is_postmaster_alive && instance.is_primary() != Some(false) {
             instance.commits = executor.shared.read(|state| state.commits.clone());
         }
-        executor.shared.publish_role(instance.is_primary());
+        executor.shared.publish_observed_role(&instance);
         if let Snapshot::Read(view) = &view {
             executor.settings.apply_changes(view, &executor.ports, &mut executor.jobs);
         }

@@ -102,6 +102,7 @@ async fn clones_and_restored_copies_leave_publisher_and_archive_alone() {
 
     // The cluster itself goes back in time. It keeps its slot, and continues only when it is told to.
     cluster.wait_leader(LONG, |leader| leader == 0).await;
+    // `/primary` can answer before the agent's loop has seen the promotion.
     let is_planned = async || cluster.ctl(&["restore", "e2e", "--to-name", "one-row", "--dry-run"]).status.success();
     cluster.until("a plan for the restore", LONG, is_planned).await;
     ctl(&cluster, &["restore", "e2e", "--to-name", "one-row", "--confirm", "e2e"]);
