@@ -20,13 +20,14 @@ esac
 exec pgbackrest "$@"
 "#;
 
-/// What happens to a request, and how many of three archived rows the new leader gets.
-const FAULTS: [(&str, u64); 4] = [
-    ("[ -e DIR/asked ] || sleep 7; touch DIR/asked", 3),
+/// What happens to a request, how many of three archived rows the new leader gets, and the exit code of `failover`. That
+/// command waits 22 s for the promotion, and the promotion 30 s for a request.
+const FAULTS: [(&str, u64, i32); 4] = [
+    ("[ -e DIR/asked ] || sleep 7; touch DIR/asked", 3, 0),
     // That is longer than `ttl`.
-    ("[ -e DIR/asked ] || sleep 24; touch DIR/asked", 3),
-    ("exit 50", 0),
-    ("exec sleep 300", 0),
+    ("[ -e DIR/asked ] || sleep 26; touch DIR/asked", 3, 8),
+    ("exit 50", 0, 0),
+    ("exec sleep 300", 0, 8),
 ];
 
 async fn start() -> Cluster {
@@ -50,7 +51,7 @@ async fn start() -> Cluster {
 async fn a_new_leader_has_the_archived_commits_or_reports_them() {
     let mut cluster = start().await;
     let mut rows = 0;
-    for ((fault, kept), (old, new)) in FAULTS.into_iter().zip([(0, 1), (1, 0)].into_iter().cycle()) {
+    for ((fault, kept, code), (old, new)) in FAULTS.into_iter().zip([(0, 1), (1, 0)].into_iter().cycle()) {
         cluster.terminate_agent(new, LONG);
         for statement in ["INSERT INTO t DEFAULT VALUES", "SELECT pg_switch_wal()"].repeat(3) {
             cluster.sql(old, statement).await.unwrap();
@@ -74,13 +75,7 @@ async fn a_new_leader_has_the_archived_commits_or_reports_them() {
         rows += kept;
         cluster.assert_rows(count(&cluster, new).await, rows.to_string());
         assert!(planned.status.success(), "{}", stderr(&planned));
-        // A promotion may wait for a hanging archive for longer than the command waits for it.
-        let is_unknown = fault.contains("sleep") && said.status.code() == Some(8);
-        assert!(
-            (said.status.success() || is_unknown) && stderr(&said).contains("left behind"),
-            "{fault}: {}",
-            stderr(&said)
-        );
+        assert!(said.status.code() == Some(code) && stderr(&said).contains("left behind"), "{fault}: {said:?}");
         std::fs::remove_file(cluster.path("fault")).unwrap();
         let is_reported = async || {
             let history = cluster.run_ctl(&["history", "-f", "json"]);
