@@ -228,11 +228,23 @@ fn the_outage_of_a_server_that_hung_begins_with_its_last_commit() {
     }
 }
 
+/// The outage in seconds that `b` records if it takes over now. `commit`: the age of its last commit in seconds.
+fn outage_of_lost_leader(mut it: Scenario, commit: Option<i64>) -> Option<u64> {
+    let replayed = commit.map(|ago| jiff::Timestamp::from_millisecond(it.seen.wall_ms - ago * 1_000).unwrap());
+    it.seen.instance.monitor.as_mut().unwrap().replayed_timestamp = replayed.map(|at| at.to_string());
+    let gone = |cluster: ClusterBuilder| cluster.with(|view| view.members.retain(|member| member.name != "a"));
+    it.seen.view = Snapshot::Read(Arc::new(gone(cluster().unlocked()).build()));
+    let decision = it.play(&[dead_leader, acquired]);
+    let mut leads = promoted(it, decision, gone(cluster().leader("b")).build());
+    leads.seen.wall_ms += 300;
+    recorded(&leads.play(&[kept, history_read])).unwrap().pause_ms.map(|ms| ms / 1_000)
+}
+
 #[test]
 fn the_outage_of_a_lost_leader_includes_that_of_the_dcs() {
     // Seconds before the election: the last commit, the loss of the DCS and its return; the expected outage.
     for (commit, lost, returned, expected) in [
-        (Some(101), 100, 30, 101),
+        (Some(101), 100_i64, 30, 101),
         (None, 100, 30, 100),
         (None, 100, 0, 100),
         (Some(35), 100, 30, 35),
@@ -240,7 +252,7 @@ fn the_outage_of_a_lost_leader_includes_that_of_the_dcs() {
     ] {
         let mut it = scenario("b", cluster().build()).running(false);
         (it.seen.now_ms, it.seen.wall_ms) = (1_000_000, 1_800_000_000_000);
-        let (view, election_ms) = (it.seen.view.clone(), it.seen.wall_ms + lost * 1_000);
+        let view = it.seen.view.clone();
         it.memory = it.decide().memory;
         for (view, seconds) in [(Snapshot::Unreachable("refused".into()), lost - returned), (view, returned)] {
             it.seen.view = view;
@@ -248,15 +260,7 @@ fn the_outage_of_a_lost_leader_includes_that_of_the_dcs() {
             it.seen.now_ms += seconds.unsigned_abs() * 1_000;
             it.seen.wall_ms += seconds * 1_000;
         }
-        let replayed = commit.map(|ago| jiff::Timestamp::from_millisecond(election_ms - ago * 1_000).unwrap());
-        it.seen.instance.monitor.as_mut().unwrap().replayed_timestamp = replayed.map(|at| at.to_string());
-        let gone = |cluster: ClusterBuilder| cluster.with(|view| view.members.retain(|member| member.name != "a"));
-        it.seen.view = Snapshot::Read(Arc::new(gone(cluster().unlocked()).build()));
-        let decision = it.play(&[dead_leader, acquired]);
-        let mut leads = promoted(it, decision, gone(cluster().leader("b")).build());
-        leads.seen.wall_ms += 300;
-        let pause_ms = recorded(&leads.play(&[kept, history_read])).unwrap().pause_ms;
-        assert_eq!(pause_ms.map(|ms| ms / 1_000), Some(expected), "{commit:?}, {lost}, {returned}");
+        assert_eq!(outage_of_lost_leader(it, commit), Some(expected), "{commit:?}, {lost}, {returned}");
     }
 }
 
@@ -344,15 +348,7 @@ fn an_outage_from_before_the_start_of_the_agent_is_known_only_by_the_last_commit
         let mut it = scenario("b", cluster().build()).running(false);
         (it.seen.now_ms, it.seen.wall_ms) = (started * 1_000, 1_800_000_000_000);
         it.memory = it.decide().memory;
-        let replayed = commit.map(|ago: i64| jiff::Timestamp::from_millisecond(it.seen.wall_ms - ago * 1_000).unwrap());
-        it.seen.instance.monitor.as_mut().unwrap().replayed_timestamp = replayed.map(|at| at.to_string());
-        let gone = |cluster: ClusterBuilder| cluster.with(|view| view.members.retain(|member| member.name != "a"));
-        it.seen.view = Snapshot::Read(Arc::new(gone(cluster().unlocked()).build()));
-        let decision = it.play(&[dead_leader, acquired]);
-        let mut leads = promoted(it, decision, gone(cluster().leader("b")).build());
-        leads.seen.wall_ms += 300;
-        let pause_ms = recorded(&leads.play(&[kept, history_read])).unwrap().pause_ms;
-        assert_eq!(pause_ms.map(|ms| ms / 1_000), expected, "{started}, {commit:?}");
+        assert_eq!(outage_of_lost_leader(it, commit), expected, "{started}, {commit:?}");
     }
 }
 
