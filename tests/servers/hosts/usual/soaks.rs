@@ -36,6 +36,15 @@ const AMOUNTS: [(&str, u64); 6] = [
 /// The largest value of each of the [`AMOUNTS`] on any host.
 type Sample = [u64; 6];
 
+/// How another member becomes the leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Way {
+    Switchover,
+    Shutdown,
+    Partition,
+    LostHost,
+}
+
 fn number(script: &str) -> u64 {
     let output = Command::new("sh").args(["-c", script]).env("ETCDCTL_API", "3").output().unwrap();
     let printed = String::from_utf8(output.stdout).unwrap();
@@ -94,31 +103,24 @@ impl Usual<'_> {
         names.filter(|name| name.ends_with(['F', 'I'])).map(str::to_owned).collect()
     }
 
-    /// Makes another member the leader, in one of four ways. Returns the name of that way.
-    fn change_leader(&mut self, leader: usize, turn: u64) -> &'static str {
+    fn change_leader(&mut self, leader: usize, way: Way) {
         let lose = |it: &mut Self| it.until("other leader", || it.writing_host() != leader);
-        match turn % 4 {
-            0 => {
-                self.lab.succeeds(leader, &["switchover", CLUSTER, "--yes"]);
-                "switchover"
-            }
-            1 => {
+        match way {
+            Way::Switchover => drop(self.lab.succeeds(leader, &["switchover", CLUSTER, "--yes"])),
+            Way::Shutdown => {
                 self.lab.stop(leader);
                 lose(self);
                 self.lab.begin(leader, &["join", "unused"]);
-                "shutdown"
             }
-            2 => {
+            Way::Partition => {
                 network::cut(leader, Cut::Peers);
                 lose(self);
                 network::restore(leader);
-                "partition"
             }
-            _ => {
+            Way::LostHost => {
                 self.lose_host(leader);
                 lose(self);
                 self.boot(leader);
-                "lost host"
             }
         }
     }
@@ -127,13 +129,24 @@ impl Usual<'_> {
 #[test]
 #[ignore = "release: takes two hours"]
 fn with_changes_of_the_leader() {
+    change_leaders(&[Way::Switchover, Way::Shutdown, Way::Partition, Way::LostHost], 120);
+}
+
+/// A restart of the agent would hide the memory and the descriptors that each change leaves behind.
+#[test]
+#[ignore = "release: takes half an hour"]
+fn with_agents_that_never_restart() {
+    change_leaders(&[Way::Switchover, Way::Switchover, Way::Switchover, Way::Partition], 30);
+}
+
+fn change_leaders(ways: &[Way], minutes: u64) {
     lab::run(|lab| {
         let mut cluster = create(lab);
         let count = setting("PGHERD_SOAK_CHANGES", 200);
-        let period = Duration::from_secs(60 * setting("PGHERD_SOAK_MINUTES", 120) / count);
+        let period = Duration::from_secs(60 * setting("PGHERD_SOAK_MINUTES", minutes) / count);
         let (mut samples, mut pauses) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
         let mut backups = BTreeSet::new();
-        for turn in 0..count {
+        for (turn, &way) in (0..count).zip(ways.iter().cycle()) {
             let (began, timeline) = (Instant::now(), cluster.timeline());
             let leader = cluster.settle();
             let mut load = cluster.start_load(leader, LOAD, "load");
@@ -143,12 +156,12 @@ fn with_changes_of_the_leader() {
             backups.extend(cluster.backups(leader));
             assert_eq!(cluster.timeline(), timeline, "a failover without a cause{}", cluster.lab.logs());
             let struck = Instant::now();
-            let way = cluster.change_leader(leader, turn);
+            cluster.change_leader(leader, way);
             let _load = cluster.start_load(cluster.writing_host(), LOAD, "load");
             cluster.settle();
             let pause = cluster.writer.longest_pause_since(struck);
             println!(
-                "{turn} {way}: no writes for {pause:.1?}, whole after {:.0?}; {:?}",
+                "{turn} {way:?}: no writes for {pause:.1?}, whole after {:.0?}; {:?}",
                 struck.elapsed(),
                 samples.last()
             );
@@ -158,7 +171,7 @@ fn with_changes_of_the_leader() {
         }
         for (way, pauses) in &mut pauses {
             pauses.sort();
-            println!("{way}: median {:.1?}, worst {:.1?}", pauses[pauses.len() / 2], pauses[pauses.len() - 1]);
+            println!("{way:?}: median {:.1?}, worst {:.1?}", pauses[pauses.len() / 2], pauses[pauses.len() - 1]);
         }
         println!("backups: {}", backups.len());
         // The schedule has one for every three minutes. One that fails is repeated after five.
