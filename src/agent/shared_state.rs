@@ -328,8 +328,8 @@ impl SharedState {
         });
     }
 
-    /// Publishes the role at the beginning of a cycle. The rest of an observation is published at its end, but the tasks
-    /// that begin on a new primary must not find the timeline and the recovery from before the promotion.
+    /// Publishes the role at the beginning of a cycle. The rest of an observation is published at its end, but
+    /// tasks that begin on a new primary must not find the timeline and the recovery from before the promotion.
     pub(super) fn publish_observed_role(&self, instance: &InstanceState) {
         if instance.is_primary() == Some(true) && self.role.borrow().is_primary != Some(true) {
             self.update(|state| state.instance = instance.clone());

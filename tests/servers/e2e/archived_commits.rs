@@ -20,8 +20,8 @@ esac
 exec pgbackrest "$@"
 "#;
 
-/// What happens to a request, how many of three archived rows the new leader gets, and the exit code of `failover`. That
-/// command waits 22 s for the promotion, and the promotion 30 s for a request.
+/// What happens to a request, how many of three archived rows the new leader gets, and the exit code of `failover`.
+/// That command waits 22 s for the promotion, and the promotion 30 s for a request.
 const FAULTS: [(&str, u64, i32); 4] = [
     ("[ -e DIR/asked ] || sleep 7; touch DIR/asked", 3, 0),
     // That is longer than `ttl`.
