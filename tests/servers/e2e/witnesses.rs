@@ -27,8 +27,10 @@ async fn connect(cluster: &Cluster, member: usize) -> Client {
     client
 }
 
+/// A process that has ended counts too: it remains a zombie while its postmaster is stopped.
 fn is_stopped(pid: u32) -> bool {
-    std::fs::read_to_string(format!("/proc/{pid}/status")).map_or(true, |status| status.contains("(stopped)"))
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status"));
+    status.map_or(true, |status| status.contains("(stopped)") || status.contains("(zombie)"))
 }
 
 /// Without its only witness and the DCS, the leader cannot know that it still leads.
