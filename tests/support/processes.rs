@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -35,4 +36,12 @@ pub(crate) fn kill_processes_of(dir: &Path) {
 pub fn test_name() -> String {
     let name = std::thread::current().name().map(str::to_owned);
     name.filter(|name| name.contains("::")).expect("the thread of a test has its name")
+}
+
+/// The number of TCP connections that a process has to the port at the end of `address`.
+pub fn connections(pid: u32, address: &str) -> usize {
+    let (_, port) = address.rsplit_once(':').expect("an address with a port");
+    let listed = Command::new("ss").args(["-Htnp", "state", "established", "dport", "=", port]).output().unwrap();
+    assert!(listed.status.success(), "{listed:?}");
+    String::from_utf8_lossy(&listed.stdout).matches(&format!("pid={pid},")).count()
 }

@@ -65,6 +65,15 @@ impl DcsServer {
         if is_frozen { server.freeze() } else { server.thaw() }
     }
 
+    /// The address for clients.
+    pub fn address(&self) -> String {
+        match self {
+            Self::Consul(server) => server.process().address(),
+            Self::Etcd(server) | Self::Etcd3(server) | Self::ZooKeeper(server) => server.address(),
+            Self::Kubernetes(server) => server.address(),
+        }
+    }
+
     /// The number of requests that the server has received.
     pub async fn requests(&self) -> f64 {
         match self {

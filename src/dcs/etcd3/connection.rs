@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use etcd_client::proto::{PbWatchRequest, PbWatchRequestUnion, PbWatchResponse};
 use futures::channel::mpsc::{UnboundedReceiver, UnboundedSender, unbounded};
+use futures::channel::oneshot;
 use futures::future::ready;
 use futures::{StreamExt, stream};
 use hyper_util::rt::TokioIo;
@@ -181,6 +182,21 @@ impl<R: GrpcRequest> OpenStream<R> {
     }
 }
 
+/// The messages of a watch. The watch ends on the server when this is dropped.
+pub(super) struct WatchEvents {
+    messages: Streaming<PbWatchResponse>,
+    /// Ends the stream of requests. The library cancels a call only when both of its streams have ended. Until then the
+    /// server sends events, and the connection stays open.
+    _requests: oneshot::Sender<()>,
+}
+
+impl WatchEvents {
+    /// Waits for the next message. `None`: the server has ended the watch.
+    pub(super) async fn message(&mut self) -> Result<Option<PbWatchResponse>, Status> {
+        self.messages.message().await
+    }
+}
+
 impl Connection {
     /// Connects within `timeout`. `url` is `http://HOST:PORT` or `https://HOST:PORT`. `first`: the first address
     /// to try if the host has several.
@@ -329,7 +345,7 @@ impl Connection {
         prefix: &str,
         progress_requests: UnboundedReceiver<()>,
         token: Option<&Token>,
-    ) -> Result<Streaming<PbWatchResponse>, EtcdError> {
+    ) -> Result<WatchEvents, EtcdError> {
         let mut union = PbWatchRequestUnion::CreateRequest(Default::default());
         if let PbWatchRequestUnion::CreateRequest(create) = &mut union {
             create.key = prefix.into();
@@ -339,12 +355,14 @@ impl Connection {
         let progress_requests = progress_requests
             .map(|()| PbWatchRequest { request_union: Some(PbWatchRequestUnion::ProgressRequest(Default::default())) });
         let requests = stream::once(async { create }).chain(progress_requests).chain(stream::pending());
-        let mut request = with_token(requests, token);
+        let (keeps_open, dropped) = oneshot::channel();
+        let mut request = with_token(requests.take_until(dropped), token);
         request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
         let codec = ProstCodec::<PbWatchRequest, PbWatchResponse>::default();
         let path = PathAndQuery::from_static("/etcdserverpb.Watch/Watch");
         let response = self.grpc().await?.streaming(request, path, codec).await;
-        response.map(tonic::Response::into_inner).map_err(|status| EtcdError::from_status(&status))
+        let messages = response.map_err(|status| EtcdError::from_status(&status))?.into_inner();
+        Ok(WatchEvents { messages, _requests: keeps_open })
     }
 }
 

@@ -10,10 +10,9 @@ use futures::channel::mpsc::UnboundedReceiver;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
-use tonic::Streaming;
 
 use super::access::Etcd3Access;
-use super::connection::{Connection, EtcdError, Token};
+use super::connection::{Connection, EtcdError, Token, WatchEvents};
 use super::login::{self, LoginState, PreviousCredentials};
 use super::request::{GrpcRequest, permission_check, read_prefix, revision};
 use crate::budget;
@@ -71,7 +70,7 @@ pub(super) struct PoolResponse<A> {
 
 /// A watch with its connection.
 pub(super) struct PoolWatch {
-    pub(super) events: Streaming<PbWatchResponse>,
+    pub(super) events: WatchEvents,
     connection: Connection,
 }
 

@@ -14,6 +14,7 @@ use crate::dcs_contract::backend::{DEMO, config, object};
 use crate::dcs_contract::cases_notifications::{SOON, Watcher};
 use crate::support::etcd::{Server, is_etcd_installed};
 use crate::support::prerequisites::free_port;
+use crate::support::processes::connections;
 use crate::support::proxy::{Mode, Proxy};
 use crate::support::wait::Wait;
 
@@ -307,17 +308,22 @@ async fn large_clusters_are_read_completely() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn dropping_a_connection_ends_its_watch() {
+async fn dropping_a_connection_ends_its_watch_and_closes_it() {
     on_each(async |server| {
         let dcs = agent_at(&server.address(), "a").await;
         let writer = agent_at(&server.address(), "b").await;
         let changes = dcs.changes();
         drop(Watcher::new(dcs.clone(), writer).await);
+        let open = || connections(std::process::id(), &server.address());
+        assert!(open() > 0);
         drop(dcs);
         // The channel closes when the watch task ends.
         let mut wait = Wait::at_most(SOON);
         while changes.has_changed().is_ok() {
             assert!(wait.pause().await, "the watch is still running");
+        }
+        while open() > 0 {
+            assert!(wait.pause().await, "a connection is still open");
         }
     })
     .await;

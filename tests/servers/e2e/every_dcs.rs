@@ -8,6 +8,7 @@ use serde_json::json;
 
 use crate::e2e::failsafe::wait_topology;
 use crate::support::harness::{AgentKind, Cluster, stderr, stdout};
+use crate::support::processes::connections;
 use crate::support::stores::DcsServer;
 use crate::support::writer::{Writer, assert_nothing_lost};
 
@@ -183,6 +184,33 @@ async fn dcs_hangs(cluster: &mut Cluster, writer: &Writer, store: &DcsServer) {
     assert_leads_with(cluster, server).await;
     store.set_frozen(false);
     cluster.wait_healthy(LONG).await;
+}
+
+/// A client gives up a connection whose server does not answer. If it stayed open, an agent that runs for years would
+/// run out of descriptors.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_outage_leaves_no_connection_behind() {
+    for section in ["etcd3", "etcd", "consul", "zookeeper", "kubernetes"] {
+        let Some(store) = DcsServer::start(section).await else { continue };
+        let dynamic = json!({"ttl": 30, "loop_wait": 1, "retry_timeout": 3});
+        let mut cluster = store.cluster(&[AgentKind::Pgherd], dynamic).await;
+        cluster.start(OURS);
+        cluster.wait_healthy(LONG).await;
+        let open = || connections(cluster.agent(OURS), &store.address());
+        let before = open();
+        assert!(before > 0, "{section}");
+        for _ in 0..4 {
+            let failures = || cluster.count_in_log(OURS, "Error communicating with DCS");
+            let known = failures();
+            store.set_frozen(true);
+            cluster.until("a failed request", LONG, async || failures() > known).await;
+            store.set_frozen(false);
+            cluster.wait_dcs_read(&[OURS], LONG).await;
+        }
+        // A pool of HTTP connections may keep one more.
+        let what = format!("about {before} connections to {section}");
+        cluster.until(&what, LONG, async || open() <= before + 1).await;
+    }
 }
 
 macro_rules! scenarios {
