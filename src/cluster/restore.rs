@@ -85,7 +85,7 @@ impl RestoreTarget {
             Self::Lsn(lsn) => format!("as it was at position {lsn}"),
             Self::Xid(xid) => format!("as it was after transaction {xid}"),
             Self::Immediate => "as of the end of the backup".to_owned(),
-            Self::End => "with all archived WAL".to_owned(),
+            Self::End => "as of the end of the archived WAL".to_owned(),
         }
     }
 }

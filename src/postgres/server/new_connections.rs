@@ -18,6 +18,9 @@ const PERIOD: Duration = Duration::from_secs(30);
 /// The same while the server refuses, so that an operator soon sees the effect of a repair.
 const PERIOD_AFTER_REFUSAL: Duration = Duration::from_secs(5);
 
+/// A killed postmaster refuses connections before its process has ended, for at most this long.
+const KILLED_SERVER_ENDS: Duration = Duration::from_millis(500);
+
 /// Checks until the task is dropped. Notifies the agent when the result changes.
 pub(super) async fn watch(inner: Arc<ServerInner>) {
     loop {
@@ -58,6 +61,9 @@ async fn check(inner: &ServerInner) -> Option<Result<(), ConnectionFailure>> {
         false => failure,
     });
     // The server may have been stopped in the meantime.
+    if opened.is_err() {
+        tokio::time::sleep(KILLED_SERVER_ENDS).await;
+    }
     let is_valid = is_up() && !matches!(opened, Err(ConnectionFailure::NotReady(_)));
     is_valid.then_some(opened)
 }
