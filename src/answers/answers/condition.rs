@@ -123,7 +123,10 @@ impl Condition {
                 let has = |row: &&&Row| row.role == *role || (*role == ShownRole::Replica && !row.role.is_leader());
                 let word = role.word().replace('_', " ");
                 let nobody = || member.map_or(format!("there is no {word}"), |name| format!("{name} is no {word}"));
-                selected.iter().find(has).is_none().then(nobody)
+                match selected.iter().filter(has).min_by_key(|row| row.state == NO_ANSWER) {
+                    None => Some(nobody()),
+                    Some(row) => (row.state == NO_ANSWER).then(|| in_state(&row.name, &row.state)),
+                }
             }
             Self::Replayed(lsn) => {
                 let at = |row: &Row| {

@@ -7,7 +7,7 @@ use crate::args::cluster::ClusterArgs;
 use crate::args::features::{Completion, Features};
 use crate::args::time_span::time_limit;
 use crate::change::waiter::{Look, Waiter};
-use crate::gather::{self, operations, own_etcd, senders, survey};
+use crate::gather::{self, operations, own_etcd, senders, silent, survey};
 use crate::{Context, CtlError, Exit};
 use pgherd_answers::answers::condition::{Condition, MoreFacts};
 use pgherd_answers::view::{MembersView, OperationState};
@@ -63,7 +63,7 @@ pub(super) async fn run(context: &Context<'_>, args: &WaitArgs) -> Result<Exit, 
         Err(error) => Err(error),
     };
     let view = Waiter::default().until(args.timeout, look).await?;
-    view.source.remark(name).iter().try_for_each(|remark| context.ui.warn(remark))?;
+    view.remark().iter().try_for_each(|remark| context.ui.warn(remark))?;
     // A script may wait for the first leader before it starts the standbys, so only `healthy` demands commits.
     context.report(&match view.first_waiting_commits() {
         Some(commits) => format!("Cluster {name} meets the conditions, but {}", commits.text()),
@@ -91,8 +91,16 @@ async fn missing(context: &Context<'_>, name: &str, args: &WaitArgs) -> Result<(
         }
     }
     senders::add(context, std::slice::from_mut(&mut view)).await;
-    let each = args.conditions.iter().filter_map(|one| one.unmet(&view, args.member.as_deref(), &more));
-    Ok((each.collect::<Vec<_>>().join("; "), view))
+    let unmet = |view: &MembersView| {
+        let each = args.conditions.iter().filter_map(|one| one.unmet(view, args.member.as_deref(), &more));
+        each.collect::<Vec<_>>().join("; ")
+    };
+    // The key of a lost member says that its server runs, until its lease ends.
+    let is_of_members = args.conditions.iter().any(|condition| !matches!(condition, Condition::Operation(_)));
+    if is_of_members && view.source.is_dcs() && unmet(&view).is_empty() {
+        silent::mark(context, std::slice::from_mut(&mut view)).await;
+    }
+    Ok((unmet(&view), view))
 }
 
 /// The operations that the command waits for and that are not done yet, with their state. Fails if one of them cannot

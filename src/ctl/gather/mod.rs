@@ -25,7 +25,7 @@ pub(super) mod own_etcd;
 pub(super) mod pause_origins;
 pub(super) mod senders;
 pub(super) mod server_health;
-mod silent;
+pub(super) mod silent;
 pub(super) mod survey;
 
 use member_cache::MemberCache;

@@ -1,5 +1,5 @@
 //! Finds members that do not answer although the DCS has their keys: these stay until the lease of a lost agent ends.
-//! So `list` does not call a dead server `running`.
+//! So `list` and `wait` do not call a dead server `running`.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ const MAX_MEMBERS: usize = 100;
 
 /// Asks all members at the same time, and replaces the state of those that do not answer. If none of a cluster answers,
 /// the reason may be the network of this computer, so the states stay, and [`MembersView::is_out_of_reach`] says so.
-pub(super) async fn mark(context: &Context<'_>, views: &mut [MembersView]) {
+pub(crate) async fn mark(context: &Context<'_>, views: &mut [MembersView]) {
     let asked = views.iter().flat_map(MembersView::rows).filter(|row| row.api_url.is_some()).count();
     if !(1..=MAX_MEMBERS).contains(&asked) {
         return;
