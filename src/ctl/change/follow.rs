@@ -29,6 +29,8 @@ pub(crate) struct Follower {
     /// How long to wait for members that lag after the change. A member publishes its position once per cycle.
     lag_limit: Duration,
     has_seen_ready_leader: bool,
+    /// The cluster at the end of [`Self::until_whole`].
+    last_view: Option<ClusterView>,
 }
 
 impl Follower {
@@ -44,6 +46,7 @@ impl Follower {
             limit: Duration::from_secs(20) + timing.loop_wait * 2,
             lag_limit: timing.loop_wait + RECORD_LIMIT,
             has_seen_ready_leader: false,
+            last_view: None,
         }
     }
 
@@ -96,6 +99,12 @@ impl Follower {
         self.has_seen_ready_leader
     }
 
+    /// The member that leads on a new timeline at the end of [`Self::until_whole`], and the cluster then.
+    pub(crate) fn promoted_leader(&self) -> Option<(&str, &ClusterView)> {
+        let view = self.last_view.as_ref().filter(|view| self.has_new_timeline(view))?;
+        Some((view.leader_name()?.as_str(), view))
+    }
+
     async fn wait(&mut self, session: &ClusterSession<'_>) -> Result<(), CtlError> {
         let _progress = session.progress("waiting until the cluster is whole again");
         let (limit, began, mut whole_since, mut silent) = (self.limit, Instant::now(), None, None);
@@ -125,6 +134,7 @@ impl Follower {
         if !session.has_wait_option() {
             session.show_members(&view)?;
         }
+        self.last_view = Some(view);
         if let Some((pause_ms, text)) = change.and_then(|change| change.pause_ms.zip(change.pause_text(pause))) {
             session.report_pause(pause_ms);
             session.result(&format!("No server accepted writes for {text}"))?;

@@ -16,6 +16,7 @@ use super::{citus, claims};
 use crate::plan::commits::Intent;
 use crate::plan::switchover::{self as plans, HandoverKind, HandoverOptions, HandoverPlan};
 use crate::{Context, CtlError, Exit};
+use abandoned_wal::WalCheck;
 use chances::chances;
 pub(crate) use consumers::ConsumerArgs;
 use pgherd_answers::answers::failsafe::barred_by_failsafe;
@@ -50,9 +51,8 @@ pub(crate) async fn hand_over(
         return Err(CtlError::new(why).next(next));
     }
     session.check_commits(&view, &[Intent::Handover(candidate)], is_forced).await?;
-    if kind == HandoverKind::Failover {
-        abandoned_wal::protect(context, &session, &view, &plan, is_forced).await?;
-    }
+    let mut wal_check = WalCheck::default();
+    wal_check.protect(&session, &view, &plan, is_forced).await?;
     if context.extended.dry_run
         && let Some(why) = refusal(context, &session, &view, &plan).await?
     {
@@ -96,7 +96,7 @@ pub(crate) async fn hand_over(
     if has_poolers {
         refuse_fallback(&session, &plan, &outcome).await?;
     }
-    let end = report_outcome(&session, &view, &plan, follower, outcome, is_forced).await?;
+    let end = report_outcome(&session, &view, &plan, follower, outcome, wal_check, is_forced).await?;
     Ok(if is_resumed { end } else { end.and(Exit::Partly) })
 }
 
@@ -167,6 +167,7 @@ async fn report_outcome(
     plan: &HandoverPlan,
     follower: Follower,
     outcome: RequestOutcome,
+    wal_check: WalCheck,
     is_forced: bool,
 ) -> Result<Exit, CtlError> {
     match outcome {
@@ -185,7 +186,7 @@ async fn report_outcome(
             settle(session, view, plan, follower, end).await
         }
         RequestOutcome::NotSent(why) => {
-            let end = fall_back_to_dcs(session, view, plan, &why, is_forced).await?;
+            let end = fall_back_to_dcs(session, view, plan, &why, wal_check, is_forced).await?;
             settle(session, view, plan, follower, end).await
         }
         RequestOutcome::Unknown(why) => {
@@ -194,7 +195,7 @@ async fn report_outcome(
                 let end = report_lost_answer(session, plan, &current, &why, "")?;
                 return if end == Exit::Done { settle(session, view, plan, follower, end).await } else { Ok(end) };
             }
-            let end = fall_back_to_dcs(session, view, plan, &why, is_forced).await?;
+            let end = fall_back_to_dcs(session, view, plan, &why, wal_check, is_forced).await?;
             settle(session, view, plan, follower, end).await
         }
     }
@@ -240,6 +241,13 @@ async fn settle(
         return Ok(end);
     }
     follower.until_whole(session).await?;
+    // The promotion may have failed after the leader key had moved.
+    if let Some((leader, view)) = follower.promoted_leader().filter(|_| end == Exit::Done)
+        && (!plan.accepts(view, leader) || plan.key().candidate.is_none() && plan.leader.as_deref() == Some(leader))
+    {
+        let error = CtlError::new(format!("the {} has not lasted: {leader} leads now", plan.kind.word()));
+        return Err(error.next(format!("pgherdctl history {}", session.cluster)));
+    }
     if end == Exit::Done && !follower.has_seen_ready_leader() && !session.has_wait_option() {
         let error = CtlError::new("the leader key has moved, but no new leader was seen to accept writes");
         return Err(error.with_exit(Exit::Unknown).next(format!("pgherdctl explain {}", session.cluster)));
@@ -343,12 +351,16 @@ async fn fall_back_to_dcs(
     view: &ClusterView,
     plan: &HandoverPlan,
     why: &str,
+    mut wal_check: WalCheck,
     is_forced: bool,
 ) -> Result<Exit, CtlError> {
     let word = plan.kind.word();
     session.warn(&format!("{} cannot be asked: {why}", plan.recipient))?;
     let question = format!("Write the request for the {word} into the DCS instead?");
     session.context().confirm_step(&question, is_forced, "the request was not written into the DCS").await?;
+    // A member whose key had expired may be back.
+    let current = session.load().await;
+    wal_check.protect(session, current.as_ref().unwrap_or(view), plan, is_forced).await?;
     session.message(&format!("Could not {word} using Patroni api, falling back to DCS"))?;
     if !session.write_failover(&plan.key()).await? {
         let error = CtlError::new(format!("the request for the {word} could not be written into the DCS"));

@@ -10,6 +10,10 @@ fn standby(timeline: u32, end: u64) -> Value {
     json!({"state": "running", "role": "replica", "timeline": timeline, "xlog": {"received_location": end}})
 }
 
+fn primary(timeline: u32, end: u64) -> Value {
+    json!({"state": "running", "role": "primary", "timeline": timeline, "xlog": {"location": end}})
+}
+
 fn stopped(end: u64, returns: bool) -> Value {
     json!({"state": "stopped", "wal_on_disk": {"end": end, "timeline": 2, "returns": returns}})
 }
@@ -42,17 +46,19 @@ async fn fail_over(cluster: &FakeCluster, option: Option<&str>, input: &str) -> 
 #[tokio::test]
 async fn a_member_that_is_ahead_is_named() {
     let quorum = json!({"synchronous_mode": "quorum"});
-    let primary = json!({"state": "running", "role": "primary", "timeline": 3, "xlog": {"location": 4_096}});
     let cases = [
         (&quorum, standby(2, 2_058), Some("pg3 has 10 B more WAL")),
         (&quorum, standby(3, 1_024), Some("pg3 has WAL of the later timeline 3")),
         (&quorum, stopped(2_058, false), Some("pg3 has 10 B more WAL")),
-        (&quorum, stopped(1_024, true), Some("pg3 is starting")),
+        (&quorum, stopped(1_024, true), Some("pg3 does not run yet")),
+        (&quorum, stopped(2_058, true), Some("pg3 has 10 B more WAL")),
+        (&quorum, primary(2, 2_058), Some("pg3 has 10 B more WAL")),
         (&json!({}), standby(2, 2_058), Some("pg3 has 10 B more WAL")),
         (&quorum, standby(2, 2_048), None),
         (&quorum, standby(1, 4_096), None),
         (&quorum, stopped(1_024, false), None),
-        (&quorum, primary, None),
+        (&quorum, primary(2, 2_048), None),
+        (&quorum, primary(1, 4_096), None),
         (&json!({"synchronous_mode": true}), standby(2, 2_058), None),
         (&json!({"standby_cluster": {"host": "source"}}), standby(2, 2_058), None),
     ];
@@ -90,4 +96,23 @@ async fn a_silent_standby_is_named_but_stops_no_failover() {
         let found = Vec::from_iter(["pg1", "pg2", "pg3", "pg4"].into_iter().filter(is_named));
         assert_eq!((is_sent, found), (true, Vec::from_iter(named)), "{voters}: {said}");
     }
+}
+
+#[tokio::test]
+async fn a_candidate_gets_time_to_reach_a_running_primary() {
+    let cluster = cluster(&json!({"synchronous_mode": "quorum"}), answer(&primary(2, 4_096))).await;
+    [3_000, 4_096].iter().for_each(|end| cluster.member("pg2").respond_to("GET /patroni", answer(&standby(2, *end))));
+    let (is_sent, said) = fail_over(&cluster, Some("--yes"), "").await;
+    assert!(is_sent && !said.contains("more WAL"), "{said}");
+}
+
+#[tokio::test]
+async fn a_member_that_returns_before_the_request_is_in_the_dcs_is_named() {
+    let mut cluster = cluster(&json!({"synchronous_mode": "quorum"}), FakeResponse::Close).await;
+    cluster.members.remove("pg1");
+    cluster.member("pg2").respond_to("GET /patroni", answer(&standby(2, 2_048)));
+    cluster.member("pg3").respond_to("GET /patroni", answer(&stopped(2_058, true)));
+    let (_, said) = fail_over(&cluster, Some("--yes"), "").await;
+    assert!(said.contains("pg3 does not answer") && said.contains("pg3 has 10 B more WAL"), "{said}");
+    assert_eq!(cluster.key("failover"), None, "{said}");
 }

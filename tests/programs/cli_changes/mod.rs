@@ -12,6 +12,7 @@ mod fake_cluster;
 mod fake_member;
 mod leave;
 mod long_operations;
+mod observed;
 mod old_patroni;
 mod ours;
 mod outcomes;

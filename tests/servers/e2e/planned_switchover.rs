@@ -46,10 +46,10 @@ fn switch(cluster: &Cluster, from: usize) -> (bool, String, Duration) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn planned_switchover_loses_nothing_and_hanging_stop_ends() {
-    // A third of the `ttl` must be longer than the wait of a switchover: after that time the agent ends a silent WAL
+    // A third of the `ttl` must be longer than both refusals take: after that time the agent ends a silent WAL
     // receiver, and the standby would catch up.
     let dynamic = json!({
-        "ttl": 60, "loop_wait": 2, "retry_timeout": 5, "stop_timeout": 3, "maximum_lag_on_failover": 1_048_576,
+        "ttl": 75, "loop_wait": 2, "retry_timeout": 5, "stop_timeout": 3, "maximum_lag_on_failover": 1_048_576,
         "postgresql": {"use_pg_rewind": true, "parameters": {"wal_keep_size": "64MB", "wal_retrieve_retry_interval": "200ms"}}
     });
     let mut cluster = Cluster::healthy(Store::Etcd, &OURS, dynamic).await;
@@ -66,6 +66,9 @@ async fn candidate_without_wal_is_refused(cluster: &Cluster) {
     let leader = cluster.settled_leader(LONG).await;
     let receiver = suspend_receiver(cluster, 1 - leader).await;
     write(cluster, leader, 859).await;
+    let failover = cluster.ctl(&["failover", "--candidate", &cluster.members[1 - leader].name, "--yes"]);
+    let said = stderr(&failover);
+    assert!(failover.status.code() == Some(1) && said.contains(" more WAL"), "{said}");
     // A busy machine may delay the candidate's answer to its leader.
     let mut wait = Wait::at_most(LONG);
     let (is_done, printed) = loop {
