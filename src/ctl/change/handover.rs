@@ -96,7 +96,10 @@ pub(crate) async fn hand_over(
     if has_poolers {
         refuse_fallback(&session, &plan, &outcome).await?;
     }
-    let end = report_outcome(&session, &view, &plan, follower, outcome, wal_check, is_forced).await?;
+    let end = match report_outcome(&session, &view, &plan, outcome, wal_check, is_forced).await? {
+        Reported::Change(end) => settle(&session, &view, &plan, follower, end).await?,
+        Reported::Final(end) => end,
+    };
     Ok(if is_resumed { end } else { end.and(Exit::Partly) })
 }
 
@@ -159,21 +162,27 @@ async fn refuse_fallback(
     Err(error.because(why.as_str()).with_exit(Exit::Unreachable).next(next))
 }
 
-/// Reports the outcome of the request, or follows it if it is still open. If no member was reached, writes the request
-/// to the DCS.
+/// The exit code so far.
+enum Reported {
+    /// The cluster may still change, so the command follows it.
+    Change(Exit),
+    /// There is nothing to follow.
+    Final(Exit),
+}
+
+/// Reports the outcome of the request, or waits for it if it is still open. If no member was reached, writes the
+/// request to the DCS.
 async fn report_outcome(
     session: &ClusterSession<'_>,
     view: &ClusterView,
     plan: &HandoverPlan,
-    follower: Follower,
     outcome: RequestOutcome,
     wal_check: WalCheck,
     is_forced: bool,
-) -> Result<Exit, CtlError> {
-    match outcome {
+) -> Result<Reported, CtlError> {
+    let end = match outcome {
         RequestOutcome::Answered(answer) if matches!(answer.status, 200 | 202) => {
-            let end = report_accepted(session, plan, &answer.text, plan.scheduled.is_some()).await?;
-            settle(session, view, plan, follower, end).await
+            report_accepted(session, plan, &answer.text, plan.scheduled.is_some()).await?
         }
         RequestOutcome::Answered(answer) => {
             if !is_unknown(&answer) || !plan.is_accepted_in(&session.load_after_request(&unknown_outcome(plan)).await?)
@@ -182,23 +191,19 @@ async fn report_outcome(
             }
             // The member has stopped waiting for the outcome, but the request is still in the DCS.
             session.warn(&answer.text)?;
-            let end = watch_request(session, view, plan).await?;
-            settle(session, view, plan, follower, end).await
+            watch_request(session, view, plan).await?
         }
-        RequestOutcome::NotSent(why) => {
-            let end = fall_back_to_dcs(session, view, plan, &why, wal_check, is_forced).await?;
-            settle(session, view, plan, follower, end).await
-        }
+        RequestOutcome::NotSent(why) => fall_back_to_dcs(session, view, plan, &why, wal_check, is_forced).await?,
         RequestOutcome::Unknown(why) => {
             let current = session.load_after_request(&unknown_outcome(plan)).await?;
             if plan.is_accepted_in(&current) {
                 let end = report_lost_answer(session, plan, &current, &why, "")?;
-                return if end == Exit::Done { settle(session, view, plan, follower, end).await } else { Ok(end) };
+                return Ok(if end == Exit::Done { Reported::Change(end) } else { Reported::Final(end) });
             }
-            let end = fall_back_to_dcs(session, view, plan, &why, wal_check, is_forced).await?;
-            settle(session, view, plan, follower, end).await
+            fall_back_to_dcs(session, view, plan, &why, wal_check, is_forced).await?
         }
-    }
+    };
+    Ok(Reported::Change(end))
 }
 
 /// The message if the cluster cannot be read after the request.

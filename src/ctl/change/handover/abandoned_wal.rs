@@ -66,7 +66,7 @@ impl WalCheck {
             (format!("a failover to {candidate} may lose acknowledged commits"), found.ahead.join("; "));
         if session.is_confirmed(is_forced) && !is_forced {
             let way = match found.has_primary {
-                true => format!("pgherdctl switchover {} loses nothing", session.cluster),
+                true => format!("pgherdctl switchover {} --yes loses nothing", session.cluster),
                 false => "name the member with the most WAL as --candidate, as soon as its server runs".to_owned(),
             };
             return Err(CtlError::new(problem).because(why).next(format!("{way}; --force gives these commits up")));
