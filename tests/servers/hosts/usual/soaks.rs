@@ -23,14 +23,15 @@ const CHANGES: [&str; 2] = [
 /// Transactions per second. The load leaves time for backups and rewinds.
 const LOAD: &str = "-c 4 -R 100";
 
-/// What must level off, each with the growth that does not count. Sizes are in KiB.
-const AMOUNTS: [(&str, u64); 6] = [
-    ("memory of an agent", 4_096),
-    ("descriptors of an agent", 8),
-    ("documents in the DCS", 16),
-    ("etcd's database", 1_024),
-    ("WAL", 131_072),
-    ("files beside the data", 65_536),
+/// What must level off, each with the growth that does not count: an amount, and a percentage. Sizes are in KiB.
+const AMOUNTS: [(&str, u64, u64); 6] = [
+    // An agent has several copies of the key `history`, which grows with each change of the leader.
+    ("memory of an agent", 1_024, 0),
+    ("descriptors of an agent", 4, 0),
+    ("documents in the DCS", 16, 20),
+    ("etcd's database", 1_024, 20),
+    ("WAL", 131_072, 20),
+    ("files beside the data", 65_536, 20),
 ];
 
 /// The largest value of each of the [`AMOUNTS`] on any host.
@@ -71,14 +72,14 @@ fn sample(lab: &Lab) -> Sample {
     std::array::from_fn(|amount| hosts.iter().map(|host| host[amount]).max().unwrap())
 }
 
-/// The last quarter must stay within a fifth of the quarter before it.
+/// Compares the last quarter with the quarter before it.
 fn assert_level(samples: &[Sample]) {
     let mut growing = Vec::<&str>::new();
-    for (index, (amount, slack)) in AMOUNTS.iter().enumerate() {
+    for (index, (amount, slack, percent)) in AMOUNTS.iter().enumerate() {
         let quarter = |number: usize| &samples[samples.len() * number / 4..samples.len() * (number + 1) / 4];
         let most = [0, 1, 2, 3].map(|number| quarter(number).iter().map(|it| it[index]).max().unwrap());
         println!("{amount}, the most in each quarter: {most:?}");
-        growing.extend((most[3] > most[2] + most[2] / 5 + slack).then_some(*amount));
+        growing.extend((most[3] > most[2] + most[2] * percent / 100 + slack).then_some(*amount));
     }
     assert!(growing.is_empty(), "still growing: {growing:?}");
 }
