@@ -115,9 +115,9 @@ impl Server {
         std::fs::write(dir.path().join("accounts.key"), key.serialize_pem()).expect("it can be written");
         std::fs::write(dir.path().join("accounts.pub"), key.public_key_pem()).expect("it can be written");
         let child = spawn(version, &dir, port, &etcd.address(), options);
-        // The server creates its certificate before it listens.
+        // The server creates its certificate before it listens. The file is empty for a moment.
         let certificate = dir.path().join("certificates/apiserver.crt");
-        until("it makes a certificate", || certificate.is_file()).await;
+        until("it makes a certificate", || certificate.metadata().is_ok_and(|file| file.len() > 0)).await;
         let address = format!("{}:{port}", own_address());
         std::fs::write(dir.path().join("admin"), kubeconfig(&dir, &address, None).to_string())
             .expect("it can be written");
@@ -304,8 +304,8 @@ async fn wait(admin: &Client) {
     let mut wait = Wait::at_most(Duration::from_secs(60));
     // The first server of an etcd creates the namespace `default` last.
     let request = Request::new("/api/v1/namespaces").get("default", &GetParams::default()).expect("a request");
-    while admin.request::<Value>(request.clone()).await.is_err() {
-        assert!(wait.pause().await, "the API server is not ready");
+    while let Err(error) = admin.request::<Value>(request.clone()).await {
+        assert!(wait.pause().await, "the API server is not ready: {error}");
     }
 }
 
