@@ -199,7 +199,7 @@ fn describe(
 /// The command of `pgherdctl` for a request about a long operation. `None`: it only asks.
 fn name_of(command: &OperationCommand) -> Option<&'static str> {
     match command {
-        OperationCommand::Submit(order, _) => Some(order.facts().command).filter(|_| !order.is_local()),
+        OperationCommand::Submit(order, _) => (!order.is_local()).then(|| order.facts().command),
         OperationCommand::Continue(_) => Some("continue"),
         OperationCommand::Cancel(_) => Some("op cancel"),
         OperationCommand::RestorePoint(_) => Some("restore-point"),

@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use jiff::tz::TimeZone;
-use jiff::{Timestamp, Zoned};
+use jiff::{Timestamp, ZonedDateTime};
 use parking_lot::Mutex;
 
 use pgherd_cluster::printable;
@@ -180,8 +180,8 @@ impl Ui {
     }
 
     /// The current time in the local time zone.
-    pub fn now(&self) -> Zoned {
-        self.timestamp().to_zoned(self.zone.get_or_init(TimeZone::system).clone())
+    pub fn now(&self) -> ZonedDateTime {
+        self.timestamp().to_zoned_datetime(self.zone.get_or_init(TimeZone::system).clone())
     }
 
     /// The local time as `2026-01-31 12:00:00`.

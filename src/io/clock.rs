@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use jiff::tz::TimeZone;
-use jiff::{Timestamp, Zoned};
+use jiff::{Timestamp, ZonedDateTime};
 
 /// The wall clock, for timestamps and schedules. Leases must not depend on it.
 pub trait Clock: Send + Sync {
@@ -44,8 +44,8 @@ pub fn suspended() -> Duration {
 }
 
 /// Returns the current time in the machine's time zone, for texts that people read.
-pub fn local_now() -> Zoned {
-    Timestamp::now().to_zoned(local_zone())
+pub fn local_now() -> ZonedDateTime {
+    Timestamp::now().to_zoned_datetime(local_zone())
 }
 
 /// Returns the machine's time zone. Reads only `/etc/localtime`: to find the zone's name as well, jiff would read the

@@ -227,6 +227,7 @@ pub fn install_provider() {
 }
 
 /// Returns the provider for all TLS connections: ring, extended by the curve P-521.
+#[expect(deprecated, reason = "ring has no post-quantum key exchange, but AWS-LC would add minutes to each build")]
 pub fn provider() -> Arc<CryptoProvider> {
     static PROVIDER: OnceLock<Arc<CryptoProvider>> = OnceLock::new();
     Arc::clone(PROVIDER.get_or_init(|| Arc::new(p521::add_to(ring::default_provider()))))

@@ -48,7 +48,7 @@ pub trait Operator {
     fn progress(&self, what: &str) -> Box<dyn Any>;
 
     /// The time in the operator's zone.
-    fn now(&self) -> jiff::Zoned;
+    fn now(&self) -> jiff::ZonedDateTime;
 
     /// The value of an environment variable.
     fn variable(&self, name: &str) -> Option<&String>;

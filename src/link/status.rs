@@ -274,7 +274,7 @@ impl Link<'_> {
                     let fast =
                         format!("if that grows, and a failover may lose rows: {} --fast", self.command("refresh"));
                     let text = format!("{} is {behind} of WAL behind", self.label(from.other()));
-                    entry.remarks.push(LinkRemark { text, next: Some(fast).filter(|_| !self.settings().is_fast) });
+                    entry.remarks.push(LinkRemark { text, next: (!self.settings().is_fast).then_some(fast) });
                     self.check_tables(&tables, from).await.err()
                 }
                 Some(false) => {

@@ -268,7 +268,7 @@ impl LogFiles {
             let fraction = text.get(start + 19..start + 23).filter(|rest| rest.starts_with('.')).unwrap_or_default();
             format!("{seconds}{fraction}").parse::<DateTime>().ok()
         })?;
-        Some(time.to_zoned(self.zone.clone()).ok()?.timestamp().as_millisecond())
+        Some(time.to_zoned_datetime(self.zone.clone()).ok()?.timestamp().as_millisecond())
     }
 }
 

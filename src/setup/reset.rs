@@ -4,7 +4,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use jiff::Zoned;
+use jiff::ZonedDateTime;
 
 use pgherd_agent::commands::cli::ResetArgs;
 use pgherd_config::LocalConfig;
@@ -65,7 +65,7 @@ pub async fn reset(args: &ResetArgs) -> Result<(), Failure> {
 
 /// What a renamed file gets after its name.
 pub(super) fn ending() -> String {
-    format!("{SET_ASIDE}{}", Zoned::now().strftime("%Y%m%d-%H%M%S"))
+    format!("{SET_ASIDE}{}", ZonedDateTime::now().strftime("%Y%m%d-%H%M%S"))
 }
 
 /// What `init` or `join` has put on this host.

@@ -11,6 +11,7 @@ use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use etcd_client::proto::PbKeyValue;
+use redb::backends::FileBackend;
 use redb::{
     Builder, Database, DatabaseError, ReadableDatabase as _, ReadableTable as _, StorageError, TableDefinition,
 };
@@ -239,7 +240,7 @@ fn create(dir: &Path) -> Result<(), StoreError> {
     }
     let file = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&new).map_err(io)?;
     let fill = || -> Result<(), redb::Error> {
-        let database = Builder::new().set_cache_size(CACHE_BYTES).create_file(file)?;
+        let database = Builder::new().set_cache_size(CACHE_BYTES).create_with_backend(FileBackend::new(file))?;
         let transaction = database.begin_write()?;
         {
             transaction.open_table(KEYS)?;

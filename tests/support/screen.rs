@@ -1,6 +1,7 @@
 //! A terminal for tests, with keys and a screen.
 
 use std::io::{Read as _, Write as _};
+use std::num::NonZeroU16;
 use std::path::Path;
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::Arc;
@@ -12,8 +13,8 @@ use parking_lot::Mutex;
 
 use super::wait::Wait;
 
-const ROWS: u16 = 24;
-const COLUMNS: u16 = 80;
+const ROWS: NonZeroU16 = NonZeroU16::new(24).unwrap();
+const COLUMNS: NonZeroU16 = NonZeroU16::new(80).unwrap();
 
 /// A shell command in a terminal, which interprets what the command writes.
 pub struct Terminal {

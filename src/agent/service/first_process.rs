@@ -5,7 +5,7 @@
 use std::io::{self, Write};
 use std::process::{Command, ExitCode};
 
-use jiff::Zoned;
+use jiff::ZonedDateTime;
 use nix::errno::Errno;
 use nix::sys::signal::{SigSet, Signal, kill};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
@@ -71,7 +71,7 @@ fn reap(agent: Pid) -> Option<u8> {
         if pid == agent {
             code = Some(u8::try_from(as_exit_code).unwrap_or(u8::MAX));
         } else {
-            let now = Zoned::now().strftime("%Y-%m-%d %H:%M:%S,%3f").to_string();
+            let now = ZonedDateTime::now().strftime("%Y-%m-%d %H:%M:%S,%3f").to_string();
             let _ = writeln!(io::stderr(), "{now} INFO: Reaped pid={pid}, exit status={status}");
         }
     }

@@ -129,7 +129,7 @@ impl HealthFinding {
 
     /// Adds what to do, unless the severity is [`Severity::Ok`].
     pub fn next(self, next: impl Into<String>) -> Self {
-        let next = Some(next.into()).filter(|_| self.severity != Severity::Ok);
+        let next = (self.severity != Severity::Ok).then(|| next.into());
         Self { next, ..self }
     }
 }

@@ -1,7 +1,7 @@
 //! Renders events, one line each.
 
 use jiff::tz::TimeZone;
-use jiff::{Timestamp, Zoned};
+use jiff::{Timestamp, ZonedDateTime};
 
 use super::pgherdctl::{self, Shade};
 use super::{Format, TermStyle, python, yaml};
@@ -35,7 +35,7 @@ impl<'a> EventLines<'a> {
         cluster: &'a str,
         format: Format,
         style: TermStyle,
-        now: &'a Zoned,
+        now: &'a ZonedDateTime,
         events: impl Iterator<Item = &'e Event> + Clone,
     ) -> Self {
         let width = events.clone().filter_map(|event| Some(event.member.as_ref()?.chars().count())).max();
@@ -50,8 +50,8 @@ impl<'a> EventLines<'a> {
         (self.format == Format::Tsv).then(|| ["at", "member", "event", "rule", "text"].join("\t"))
     }
 
-    fn local(&self, event: &Event) -> jiff::Zoned {
-        Timestamp::from_millisecond(event.at_ms).unwrap_or_default().to_zoned(self.zone.clone())
+    fn local(&self, event: &Event) -> jiff::ZonedDateTime {
+        Timestamp::from_millisecond(event.at_ms).unwrap_or_default().to_zoned_datetime(self.zone.clone())
     }
 
     /// The line of an event; for YAML, its document.

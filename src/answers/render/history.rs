@@ -52,7 +52,7 @@ impl Line<'_> {
     fn row(&self, next: Option<u64>, zone: &TimeZone) -> Vec<StyledCell> {
         let [ended, _, reason, time, leader] = self.fields.each_ref().map(|value| text(value).unwrap_or_default());
         let time = match time.parse::<Timestamp>() {
-            Ok(time) => time.to_zoned(zone.clone()).strftime("%Y-%m-%d %H:%M").to_string(),
+            Ok(time) => time.to_zoned_datetime(zone.clone()).strftime("%Y-%m-%d %H:%M").to_string(),
             Err(_) => time,
         };
         let timeline = match (self.change(), self.fields[0].as_u64()) {
@@ -134,7 +134,7 @@ pub fn as_pgherdctl(
     let line = |(((fields, lasted), operation), old_leader)| Line { fields, lasted, operation, old_leader };
     let lines: Vec<Line<'_>> = found.zip(leaders).map(line).collect();
     let of_sites = view.site_changes.iter().map(|(from, change)| {
-        let at = Timestamp::from_millisecond(change.at_ms).unwrap_or_default().to_zoned(zone.clone());
+        let at = Timestamp::from_millisecond(change.at_ms).unwrap_or_default().to_zoned_datetime(zone.clone());
         pgherdctl::field(&format!(
             "{}  site {from} -> {}: {}",
             at.strftime("%Y-%m-%d %H:%M"),

@@ -1,7 +1,7 @@
 //! Renders the last operations of a cluster.
 
 use jiff::tz::TimeZone;
-use jiff::{Timestamp, Zoned};
+use jiff::{Timestamp, ZonedDateTime};
 
 use super::grid::Column;
 use super::pgherdctl::{self, Shade, StyledCell};
@@ -103,7 +103,7 @@ pub fn one((operation, (state, message)): &ShownOperation<'_>, zone: &TimeZone, 
 }
 
 /// Renders the open invitations, without the final newline.
-pub fn invitations(list: &InvitationList, now: &Zoned, format: Format, style: TermStyle) -> String {
+pub fn invitations(list: &InvitationList, now: &ZonedDateTime, format: Format, style: TermStyle) -> String {
     let titles = ["ID", "Made by", "Ends in", "Used", "Hosts"];
     let fields = |it: &OpenInvitation| {
         let (left, used) = (span(it.until - now.timestamp().as_second()), format!("{} of {}", it.hosts.len(), it.uses));
@@ -142,7 +142,7 @@ fn subject(operation: &Operation) -> String {
 }
 
 fn time(operation: &Operation, zone: &TimeZone, length: usize) -> String {
-    let at = Timestamp::from_millisecond(operation.at_ms).map(|at| at.to_zoned(zone.clone()));
+    let at = Timestamp::from_millisecond(operation.at_ms).map(|at| at.to_zoned_datetime(zone.clone()));
     at.map(|at| at.strftime("%Y-%m-%d %H:%M:%S").to_string().chars().take(length).collect()).unwrap_or_default()
 }
 

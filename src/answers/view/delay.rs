@@ -23,7 +23,7 @@ impl Row {
     pub fn lag(&self) -> Option<u64> {
         let (receive, replay) = self.positions?;
         match if self.is_delayed() { receive.lag } else { replay.lag } {
-            Lag::Bytes(bytes) => Some(bytes).filter(|_| !self.is_delayed() || self.state == "streaming"),
+            Lag::Bytes(bytes) => (!self.is_delayed() || self.state == "streaming").then_some(bytes),
             Lag::Unknown => None,
         }
     }

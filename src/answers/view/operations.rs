@@ -73,7 +73,7 @@ pub fn pause_origin(operations: &Operations, zone: &TimeZone) -> Option<String> 
         matches!(operation.command.as_str(), "pause" | "resume") && !has_failed
     };
     let last = operations.iter().rfind(is_change).filter(|operation| operation.command == "pause")?;
-    let at = Timestamp::from_millisecond(last.at_ms).ok()?.to_zoned(zone.clone());
+    let at = Timestamp::from_millisecond(last.at_ms).ok()?.to_zoned_datetime(zone.clone());
     Some(format!("{} {}", at.strftime("%Y-%m-%d %H:%M"), cause(last)?.strip_prefix("pause ")?))
 }
 

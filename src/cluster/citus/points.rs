@@ -31,7 +31,8 @@ pub fn point_name(second: i64) -> String {
 }
 
 fn second_of(name: &str) -> Option<i64> {
-    let second = DateTime::strptime(NAME_FORMAT, name).ok()?.to_zoned(TimeZone::UTC).ok()?.timestamp().as_second();
+    let second =
+        DateTime::strptime(NAME_FORMAT, name).ok()?.to_zoned_datetime(TimeZone::UTC).ok()?.timestamp().as_second();
     (point_name(second) == name).then_some(second)
 }
 

@@ -68,11 +68,11 @@ fn compose(text: &str) -> Result<(Value, SourceMap), YamlError> {
     let mut value = None;
     loop {
         match composer.next()? {
-            Event::StreamEnd => return Ok((value.unwrap_or(Value::Null), composer.source_map)),
-            Event::DocumentStart(..) if value.is_some() => {
+            Event::StreamEnd { .. } => return Ok((value.unwrap_or(Value::Null), composer.source_map)),
+            Event::DocumentStart { .. } if value.is_some() => {
                 return Err(composer.error("a second document starts here, but only one is allowed"));
             }
-            Event::DocumentStart(..) => {
+            Event::DocumentStart { .. } => {
                 let first = composer.next()?;
                 let node = composer.node(first, 0)?;
                 value = Some(composer.finish(node)?);
@@ -123,7 +123,7 @@ impl<'a> Composer<'a> {
                 Ok(event)
             }
             Some(Err(error)) => Err(syntax_error(&error)),
-            None => Ok(Event::StreamEnd),
+            None => Ok(Event::stream_end()),
         }
     }
 
@@ -142,16 +142,16 @@ impl<'a> Composer<'a> {
         }
         let anchor = event.anchor_id();
         let node = match event {
-            Event::Alias(id) => return self.alias(id),
-            Event::Scalar(text, style, _, tag) => {
-                let text = self.without_added_break(&text, style);
+            Event::Alias { anchor_id, .. } => return self.alias(anchor_id),
+            Event::Scalar { value, style, tag, .. } => {
+                let text = self.without_added_break(&value, style);
                 self.scalar(text, style, tag.as_deref())?
             }
-            Event::SequenceStart(_, _, tag) => {
+            Event::SequenceStart { tag, .. } => {
                 self.expect_tag(tag.as_deref(), "seq")?;
                 YamlNode::Value(self.sequence(depth)?)
             }
-            Event::MappingStart(_, _, tag) => {
+            Event::MappingStart { tag, .. } => {
                 self.expect_tag(tag.as_deref(), "map")?;
                 YamlNode::Value(self.mapping(depth)?)
             }
@@ -168,7 +168,7 @@ impl<'a> Composer<'a> {
     /// Removes the line break that the parser adds to a block scalar at the end of a text without a final line break.
     /// PyYAML adds none.
     fn without_added_break<'t>(&self, text: &'t str, style: ScalarStyle) -> &'t str {
-        let is_block = matches!(style, ScalarStyle::Literal | ScalarStyle::Folded);
+        let is_block = matches!(style, ScalarStyle::Literal { .. } | ScalarStyle::Folded { .. });
         let is_last = self.end >= self.text.len()
             && !self.text.rsplit(['\n', '\r']).next().is_none_or(|line| line.trim().is_empty());
         if is_block && is_last { text.strip_suffix('\n').unwrap_or(text) } else { text }
@@ -191,8 +191,8 @@ impl<'a> Composer<'a> {
         let mut items = Vec::new();
         loop {
             match self.next()? {
-                Event::SequenceEnd => return Ok(Value::Array(items)),
-                Event::StreamEnd => return Err(self.error("the list does not end")),
+                Event::SequenceEnd { .. } => return Ok(Value::Array(items)),
+                Event::StreamEnd { .. } => return Err(self.error("the list does not end")),
                 event => {
                     self.enter(items.len().to_string(), self.position.0);
                     let node = self.node(event, depth + 1)?;
@@ -229,8 +229,8 @@ impl<'a> Composer<'a> {
             let event = self.next()?;
             let line = self.position.0;
             let key = match event {
-                Event::MappingEnd => break,
-                Event::StreamEnd => return Err(self.error("the mapping does not end")),
+                Event::MappingEnd { .. } => break,
+                Event::StreamEnd { .. } => return Err(self.error("the mapping does not end")),
                 event => self.node(event, depth + 1)?,
             };
             let key = match key {
@@ -326,7 +326,7 @@ impl<'a> Composer<'a> {
     }
 
     fn scalar(&self, text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Result<YamlNode, YamlError> {
-        let is_plain = style == ScalarStyle::Plain;
+        let is_plain = matches!(style, ScalarStyle::Plain { .. });
         let kind = match tag.map(core_suffix) {
             None if is_plain => scalar::resolve(text),
             None => ScalarKind::Text,

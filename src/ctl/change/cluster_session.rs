@@ -6,7 +6,7 @@ use std::hash::BuildHasher;
 use std::sync::Arc;
 use std::time::Duration;
 
-use jiff::Zoned;
+use jiff::ZonedDateTime;
 use serde_json::{Map, Value};
 
 use pgherd_api::{Client, HttpResponse};
@@ -300,7 +300,12 @@ impl<'a> ClusterSession<'a> {
     }
 
     /// The input for a plan.
-    pub(crate) fn plan_input<'b>(&'b self, view: &'b ClusterView, now: &'b Zoned, is_forced: bool) -> PlanInput<'b> {
+    pub(crate) fn plan_input<'b>(
+        &'b self,
+        view: &'b ClusterView,
+        now: &'b ZonedDateTime,
+        is_forced: bool,
+    ) -> PlanInput<'b> {
         let mode = Mode::of(view.config_document());
         let (is_confirmed, is_strict) = (self.is_confirmed(is_forced), self.is_strict());
         PlanInput { cluster: self.cluster, view, mode, now, is_confirmed, is_forced, is_strict }
@@ -518,7 +523,7 @@ impl<'a> ClusterSession<'a> {
     }
 
     /// The current time in the local time zone.
-    pub(crate) fn now(&self) -> Zoned {
+    pub(crate) fn now(&self) -> ZonedDateTime {
         self.context.ui.now()
     }
 

@@ -307,7 +307,8 @@ impl<'a> WriterCommand<'a> {
     fn risks(&self, state: &SiteState) -> Vec<String> {
         let (SiteState { record, own, contact, report, .. }, now) = (state, self.session.now());
         let (here, other) = (&record.here, &record.other.name);
-        let clock = |at: jiff::Timestamp, form: &str| at.to_zoned(now.time_zone().clone()).strftime(form).to_string();
+        let clock =
+            |at: jiff::Timestamp, form: &str| at.to_zoned_datetime(now.time_zone().clone()).strftime(form).to_string();
         let since = report.silent_since.and_then(|since| jiff::Timestamp::from_second(since).ok());
         let mut lines = vec![match since {
             Some(since) => format!(

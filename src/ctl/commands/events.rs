@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use jiff::Zoned;
+use jiff::ZonedDateTime;
 
 use crate::args::cluster::ClusterArgs;
 use crate::args::features::{Completion, Features};
@@ -71,7 +71,7 @@ pub struct IncidentArgs {
 }
 
 /// The value of an option as milliseconds since the epoch.
-fn time_ms(option: &str, text: &str, now: &Zoned) -> Result<i64, CtlError> {
+fn time_ms(option: &str, text: &str, now: &ZonedDateTime) -> Result<i64, CtlError> {
     let time = past_time::parse(text, now).map_err(|why| CtlError::usage(format!("{option}: {why}")))?;
     Ok(time.as_millisecond())
 }

@@ -192,7 +192,7 @@ async fn explain_time(context: &Context<'_>, cluster: &str, question: &Question,
     let events = reader.read().await?;
     reader.report_problems()?;
     let time = |ms: i64| {
-        let time = Timestamp::from_millisecond(ms).unwrap_or_default().to_zoned(now.time_zone().clone());
+        let time = Timestamp::from_millisecond(ms).unwrap_or_default().to_zoned_datetime(now.time_zone().clone());
         let format = if time.date() == now.date() { "%H:%M:%S" } else { "%Y-%m-%d %H:%M:%S" };
         time.strftime(format).to_string()
     };

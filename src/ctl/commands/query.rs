@@ -89,7 +89,7 @@ pub(crate) enum QueryFailure {
     /// No member fits the options.
     NoMember(String),
     /// PostgreSQL cannot be reached or reports an error. Contains the member's name.
-    SqlError(String, SqlError),
+    SqlError(String, Box<SqlError>),
     /// The connection parameters from the environment or from files are invalid.
     Login(CtlError),
     /// Any other error before the query.
@@ -156,7 +156,7 @@ async fn ask(job: &QueryJob<'_>) -> Result<QueryReply, QueryFailure> {
     if let Some(warning) = &login.warning {
         job.context.ui.warn(warning).map_err(QueryFailure::Error)?;
     }
-    let sql_error = |sql_error| QueryFailure::SqlError(found.name.to_string(), sql_error);
+    let sql_error = |sql_error| QueryFailure::SqlError(found.name.to_string(), Box::new(sql_error));
     let mut opened = QueryConnection::open(&login).await;
     // A user whom the server lets in without a password stays that user.
     if matches!(&opened, Err(SqlError::Connection { code: Some(code), .. }) if code.starts_with("28"))
@@ -193,7 +193,7 @@ fn report(job: &QueryJob<'_>, result: Result<QueryReply, QueryFailure>) -> Resul
             let error = CtlError::new(text).for_pgherdctl(format!("cluster {} has no such member", job.cluster));
             return Err(error.with_exit(Exit::NotFound).next(targets::advice(&job.view, job.args.member.as_deref())));
         }
-        Err(QueryFailure::SqlError(member, sql_error)) => return Err(failed(&member, sql_error)),
+        Err(QueryFailure::SqlError(member, sql_error)) => return Err(failed(&member, *sql_error)),
     };
     if answers.iter().any(|answer| matches!(answer, SqlOutput::Copy)) {
         let error = CtlError::new("COPY from or to this program is not possible");

@@ -24,7 +24,7 @@ pub(super) fn render(
     delimiter: &str,
 ) -> Result<Option<String>, String> {
     Ok(match format {
-        "tsv" => Some(tsv(columns, rows, delimiter)).filter(|_| !(columns.is_empty() && rows.is_empty())),
+        "tsv" => (!(columns.is_empty() && rows.is_empty())).then(|| tsv(columns, rows, delimiter)),
         "pretty" => {
             if rows.first().is_some_and(Vec::is_empty) {
                 return Err("max() arg is an empty sequence".to_owned());

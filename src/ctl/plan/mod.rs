@@ -6,7 +6,7 @@
 //! again from the start. So each answer is checked before the next question, and a test passes all answers as a list.
 //! After a wrong answer ([`NotReady::AskAgain`]), the caller asks the same question again.
 
-use jiff::Zoned;
+use jiff::ZonedDateTime;
 
 use pgherd_cluster::ClusterView;
 
@@ -37,7 +37,7 @@ pub(super) struct PlanInput<'a> {
     /// The modes of the dynamic configuration.
     pub mode: Mode,
     /// The current time in the local time zone.
-    pub now: &'a Zoned,
+    pub now: &'a ZonedDateTime,
     /// Ask no questions (`--force`, `--yes` or `--dry-run`).
     pub is_confirmed: bool,
     /// Skip safety checks (`--force`).

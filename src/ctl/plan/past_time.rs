@@ -1,13 +1,13 @@
 //! Parses times in the past: `--at`, `--since` and `--until`.
 
-use jiff::{SignedDuration, Span, Timestamp, Zoned};
+use jiff::{SignedDuration, Span, Timestamp, ZonedDateTime};
 
 use super::schedule::{Guess, Schedule};
 use pgherd_config::parameters::units;
 
 /// Parses a time before `now`: how long ago it was (`90s`, `10min`, `2h`, `1d`, also with `ago`), or a time in any
 /// format that `--scheduled` accepts. A time of day without a date is the last one.
-pub(crate) fn parse(text: &str, now: &Zoned) -> Result<Timestamp, String> {
+pub(crate) fn parse(text: &str, now: &ZonedDateTime) -> Result<Timestamp, String> {
     let text = text.trim();
     if text.is_empty() {
         return Err("the time is empty; check the variables of the script".to_owned());
@@ -28,7 +28,7 @@ pub(crate) fn parse(text: &str, now: &Zoned) -> Result<Timestamp, String> {
         }
     }
     let is_past = |time: &Timestamp| *time <= now.timestamp();
-    let on_day = |day: &Zoned| -> Result<Timestamp, String> {
+    let on_day = |day: &ZonedDateTime| -> Result<Timestamp, String> {
         let Some(at) = Schedule::parse(text, day).map_err(|_| unclear())? else { return Ok(day.timestamp()) };
         // When daylight saving ends, an hour occurs twice. Until the second time has come, the first one is meant.
         let second = || day.time_zone().to_ambiguous_timestamp(at.civil).later();
@@ -55,7 +55,7 @@ mod tests {
 
     #[test]
     fn times_in_the_past_are_parsed() {
-        let now: Zoned = "2026-12-21T02:00:00+01:00[Europe/Berlin]".parse().unwrap();
+        let now: ZonedDateTime = "2026-12-21T02:00:00+01:00[Europe/Berlin]".parse().unwrap();
         let at = |text: &str| parse(text, &now).map(|at| at.to_string());
         for (text, time) in [
             ("90s", "2026-12-21T00:58:30Z"),
@@ -77,7 +77,7 @@ mod tests {
         ] {
             assert_eq!(at(text).as_deref(), Ok(time), "{text}");
         }
-        let first_summer_day: Zoned = "2026-03-29T12:00:00+02:00[Europe/Berlin]".parse().unwrap();
+        let first_summer_day: ZonedDateTime = "2026-03-29T12:00:00+02:00[Europe/Berlin]".parse().unwrap();
         let evening = parse("23:30", &first_summer_day).map(|at| at.to_string());
         assert_eq!(evening.as_deref(), Ok("2026-03-28T22:30:00Z"), "it was still winter time");
         assert!(at("2026-12-22 23:30").unwrap_err().contains("in the future"));
@@ -92,7 +92,7 @@ mod tests {
     #[test]
     fn a_time_that_occurs_twice_is_clear_until_the_second_one() {
         let half_past_two = |now: &str| {
-            let now: Zoned = format!("{now}[Europe/Berlin]").parse().unwrap();
+            let now: ZonedDateTime = format!("{now}[Europe/Berlin]").parse().unwrap();
             parse("02:30", &now).map(|at| at.to_string())
         };
         for (now, time) in [

@@ -7,7 +7,7 @@
 
 use std::fmt;
 
-use jiff::Zoned;
+use jiff::ZonedDateTime;
 use jiff::civil::{Date, DateTime};
 use jiff::tz::Offset;
 
@@ -80,7 +80,7 @@ impl Schedule {
     /// # Errors
     ///
     /// The text is not a valid time.
-    pub(crate) fn parse(text: &str, now: &Zoned) -> Result<Option<Self>, InvalidTimestamp> {
+    pub(crate) fn parse(text: &str, now: &ZonedDateTime) -> Result<Option<Self>, InvalidTimestamp> {
         if text.is_empty() || text == "now" {
             return Ok(None);
         }
@@ -104,9 +104,9 @@ mod tests {
     use jiff::tz::TimeZone;
     use serde_json::Value;
 
-    fn recorded_now(zone: &str) -> Zoned {
+    fn recorded_now(zone: &str) -> ZonedDateTime {
         let zone = TimeZone::posix(zone).unwrap();
-        "2026-11-20T15:04:05".parse::<DateTime>().unwrap().to_zoned(zone).unwrap()
+        "2026-11-20T15:04:05".parse::<DateTime>().unwrap().to_zoned_datetime(zone).unwrap()
     }
 
     fn compare_with_recording(table: &str, zone: &str) {

@@ -417,7 +417,7 @@ fn replacement_warning(input: &PlanInput<'_>) -> Option<String> {
 mod tests {
     use super::*;
     use crate::plan::{Prompt, PromptAnswer};
-    use jiff::Zoned;
+    use jiff::ZonedDateTime;
     use pgherd_answers::view::Mode;
     use pgherd_cluster::{LeaderKey, SyncState};
     use serde_json::json;
@@ -444,7 +444,7 @@ mod tests {
         }
     }
 
-    fn now() -> Zoned {
+    fn now() -> ZonedDateTime {
         "2026-11-20T15:08:00+00:00[UTC]".parse().unwrap()
     }
 

@@ -1,6 +1,6 @@
 //! What prevents the upgrade of a cluster to another major version, and what the way back costs. Pure.
 
-use jiff::{Timestamp, Zoned};
+use jiff::{Timestamp, ZonedDateTime};
 
 use crate::error::CtlError;
 use pgherd_answers::view::{
@@ -222,7 +222,7 @@ pub(crate) fn way_back(
     view: &ClusterView,
     upgrade: &UpgradeRecord,
     reports: &ServerReports,
-    now: &Zoned,
+    now: &ZonedDateTime,
 ) -> Result<WayBack, CtlError> {
     let may_lead = |name: &MemberName| view.member(name).is_some_and(|member| !member.tags().nofailover());
     let found =
@@ -247,7 +247,8 @@ pub(crate) fn way_back(
     let state = match upgrade.old_end {
         None => format!("it is not known whether they have the last rows. {lost}"),
         Some(end) => {
-            let at = Timestamp::from_millisecond(end.at_ms).unwrap_or_default().to_zoned(now.time_zone().clone());
+            let at =
+                Timestamp::from_millisecond(end.at_ms).unwrap_or_default().to_zoned_datetime(now.time_zone().clone());
             let (time, ago) =
                 (at.strftime("%Y-%m-%d %H:%M:%S %Z"), span(now.timestamp().as_second() - end.at_ms / 1000));
             let wal = bytes(view.last_lsn().bytes_since(end.checkpoint));
@@ -329,7 +330,7 @@ mod tests {
         let view = members().with(|view| view.status.optime = Some(Lsn(9 << 20))).build();
         let id = |text| SystemId::parse(text).unwrap();
         let mut upgrade = UpgradeRecord::new(id("7710267184385916675"), id("7710267184385916999"), 18);
-        let now = Timestamp::from_second(2_520).unwrap().to_zoned(jiff::tz::TimeZone::UTC);
+        let now = Timestamp::from_second(2_520).unwrap().to_zoned_datetime(jiff::tz::TimeZone::UTC);
         let back = |upgrade: &UpgradeRecord, checkpoints: [Option<u64>; 2]| {
             let report = |checkpoint: Option<u64>| {
                 let old_data = checkpoint.map(|at| OldData { path: "/old".into(), checkpoint: Lsn(at), is_kept: true });
@@ -387,7 +388,7 @@ mod tests {
     fn members_without_the_old_programs_are_named_before_the_way_back() {
         let id = |text| SystemId::parse(text).unwrap();
         let upgrade = UpgradeRecord::new(id("7710267184385916675"), id("7710267184385916999"), 18);
-        let (view, now) = (members().build(), Timestamp::UNIX_EPOCH.to_zoned(jiff::tz::TimeZone::UTC));
+        let (view, now) = (members().build(), Timestamp::UNIX_EPOCH.to_zoned_datetime(jiff::tz::TimeZone::UTC));
         // `a` has the old data. An earlier agent does not say which versions it finds.
         for (versions, expected) in [
             ([Some(vec![13, 14]), None], "and copy the old ones."),

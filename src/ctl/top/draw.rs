@@ -63,7 +63,7 @@ impl ScreenStyle {
 
     fn time(&self, time_ms: i64) -> String {
         let time = Timestamp::from_millisecond(time_ms).unwrap_or(Timestamp::UNIX_EPOCH);
-        time.to_zoned(self.zone.clone()).strftime("%H:%M:%S").to_string()
+        time.to_zoned_datetime(self.zone.clone()).strftime("%H:%M:%S").to_string()
     }
 
     /// A curve of the last values, one character each. `full`: the value of the full height.
@@ -177,7 +177,7 @@ fn draw_members(frame: &mut Frame<'_>, area: Rect, view: &LiveView, top: &Top, s
     let timeline_width = view.members.iter().map(|member| timeline(member).len()).max().unwrap_or(0).clamp(3, 10);
     let agent = |member: &LiveMember| printable::line(&member.agent).into_owned();
     let agent_width = view.members.iter().map(|member| member.agent.len()).max().unwrap_or(0).clamp(5, 20);
-    let agent_width = Some(agent_width).filter(|_| area.width >= WIDE);
+    let agent_width = (area.width >= WIDE).then_some(agent_width);
     // Two columns for the mark of the selected member, and one after each other column.
     let room = usize::from(area.width).saturating_sub(14 + state_width + timeline_width + 8 + 7);
     let room = room.saturating_sub(agent_width.map_or(0, |width| width + 1));

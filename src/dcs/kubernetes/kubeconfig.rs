@@ -129,7 +129,7 @@ fn proxy_for(server: &Uri, variable: impl Fn(&str) -> Option<String>) -> Option<
     let is_named =
         exceptions.split(',').map(str::trim).any(|it| it == "*" || server.authority().is_some_and(|own| own == it));
     let proxy = either("HTTPS_PROXY").filter(|_| !is_local && !is_named)?;
-    Matcher::builder().https(&proxy).no(exceptions).build().intercept(server)?;
+    Matcher::builder().https(&proxy).no(exceptions).build_lossy().intercept(server)?;
     Some(if proxy.contains("://") { proxy } else { format!("http://{proxy}") })
 }
 

@@ -70,7 +70,7 @@ fn through_proxy(config: &Config, tls: ClientConfig) -> Result<Client, BoxError>
     if url.scheme_str() == Some("socks5") {
         return over(SocksV5::new(url, tcp), config, tls);
     }
-    let proxy = Matcher::builder().all(url.to_string()).build().intercept(&config.cluster_url);
+    let proxy = Matcher::builder().all(url.to_string()).build_lossy().intercept(&config.cluster_url);
     let login = proxy.and_then(|proxy| proxy.basic_auth().cloned());
     let to_proxy = HttpsConnectorBuilder::new().with_tls_config(tls.clone()).https_or_http().enable_http1();
     over(login.into_iter().fold(Tunnel::new(url, to_proxy.wrap_connector(tcp)), Tunnel::with_auth), config, tls)

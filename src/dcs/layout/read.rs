@@ -165,7 +165,7 @@ fn member_name(text: &str) -> Option<MemberName> {
 /// the format of RFC 2822. Callers must handle a time without offset.
 fn is_time(text: &str) -> bool {
     let text = text.trim();
-    Pieces::parse(text).is_ok() || rfc2822::DateTimeParser::new().parse_zoned(text).is_ok()
+    Pieces::parse(text).is_ok() || rfc2822::DateTimeParser::new().parse_zoned_datetime(text).is_ok()
 }
 
 /// `sync`. Without a leader, or with an invalid quorum, the document counts as empty but keeps its version.

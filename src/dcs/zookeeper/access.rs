@@ -157,7 +157,7 @@ impl ZooKeeperAccess {
                 let client = self.connect_to(server, resumed.clone(), ttl).await?;
                 let continues_session = resumed.as_ref().is_some_and(|resumed| resumed.id() == client.session_id());
                 let is_ours = self.identity.accepts(&client, continues_session).await?;
-                Ok(Some(client).filter(|_| is_ours))
+                Ok(is_ours.then_some(client))
             };
             match timeout(share, connecting).await {
                 Ok(Ok(Some(client))) => {

@@ -184,7 +184,7 @@ impl Znodes {
                 };
                 watches.push(watch);
                 // An ephemeral znode has no children.
-                directories.extend(Some(path.clone()).filter(|_| stat.ephemeral_owner == 0));
+                directories.extend((stat.ephemeral_owner == 0).then(|| path.clone()));
                 if stat.num_children == 0 {
                     keys.insert(path.clone(), Znode { value, stat }.key_value(&path));
                 }

@@ -196,7 +196,7 @@ impl ForecastInput<'_> {
         FaultForecast {
             fault,
             leader: next.to_vec(),
-            outage: Some(outage).filter(|_| !next.is_empty()),
+            outage: (!next.is_empty()).then_some(outage),
             lost_bytes: self.lost_bytes(position, next).filter(|_| !is_unknown),
             crash,
         }

@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use jiff::{Timestamp, ToSpan as _, Zoned, tz::TimeZone};
+use jiff::{Timestamp, ToSpan as _, ZonedDateTime, tz::TimeZone};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, CustomExtension, DnType,
     ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData, SanType, SubjectPublicKeyInfo,
@@ -70,7 +70,7 @@ fn failed(error: rcgen::Error) -> Failure {
 
 /// Parameters that are valid from yesterday on, because the clocks of other hosts may be slow.
 fn parameters(name: &str) -> Result<CertificateParams, Failure> {
-    let today: Zoned = Timestamp::now().to_zoned(TimeZone::UTC);
+    let today: ZonedDateTime = Timestamp::now().to_zoned_datetime(TimeZone::UTC);
     let date = |span: jiff::Span| {
         let date = today.checked_add(span).unwrap_or_else(|_| today.clone()).date();
         let part = |number: i8| u8::try_from(number).unwrap_or(1);

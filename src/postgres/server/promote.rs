@@ -254,7 +254,7 @@ pub(super) fn history(path: &Path, timeline: Timeline) -> Result<(Vec<HistoryLin
 }
 
 fn local(at: Timestamp) -> String {
-    at.to_zoned(local_zone()).strftime("%Y-%m-%dT%H:%M:%S%.6f%:z").to_string()
+    at.to_zoned_datetime(local_zone()).strftime("%Y-%m-%dT%H:%M:%S%.6f%:z").to_string()
 }
 
 #[cfg(test)]

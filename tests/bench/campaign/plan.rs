@@ -145,7 +145,7 @@ impl Plan {
         let first = number("FIRST", 1);
         // More clusters would keep the cores so busy that the times of clients and agents differ.
         let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64);
-        let begun = format!("{}-{}", jiff::Zoned::now().strftime("%Y%m%d-%H%M%S"), std::process::id());
+        let begun = format!("{}-{}", jiff::ZonedDateTime::now().strftime("%Y%m%d-%H%M%S"), std::process::id());
         Self {
             clusters: usize::try_from(number("CLUSTERS", (2 * cores).min(8)).max(1)).expect("a number of clusters"),
             setups,

@@ -61,7 +61,7 @@ impl Terminal {
         command.env("SHELL", "/bin/sh").env("TERM", "xterm-256color").env("LC_ALL", "C.UTF-8").env("TZ", "UTC");
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let (input, mut stdout) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
-        let parser = vt100::Parser::new(rows, columns, 0);
+        let parser = vt100::Parser::new(rows.try_into().unwrap(), columns.try_into().unwrap(), 0);
         let output = Arc::new(Mutex::new(Output { parser, events: Vec::new() }));
         let shared = Arc::clone(&output);
         thread::spawn(move || {
@@ -92,7 +92,7 @@ impl Terminal {
     fn record(&self) {
         let mut output = self.output.lock();
         let screen = output.parser.screen().state_formatted();
-        output.events = vec![(Instant::now(), screen)];
+        output.events = vec![(Instant::now(), screen.into_bytes())];
     }
 }
 

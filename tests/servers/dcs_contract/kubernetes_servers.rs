@@ -47,7 +47,8 @@ impl Impostor {
     async fn new() -> Self {
         let certificate = rcgen::generate_simple_self_signed(["another.example".to_owned()]).unwrap();
         let key = PrivatePkcs8KeyDer::from(certificate.signing_key.serialize_der());
-        let config = ServerConfig::builder().with_no_client_auth();
+        let builder = ServerConfig::builder_with_provider(pgherd_io::tls::provider());
+        let config = builder.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
         let config = config.with_single_cert(vec![certificate.cert.der().clone()], key.into()).unwrap();
         let acceptor = TlsAcceptor::from(Arc::new(config));
         let listener = TcpListener::bind((own_address(), 0)).await.unwrap();

@@ -64,8 +64,8 @@ async fn a_half_rewound_server_is_not_started() {
     sim.run_until("failover", MINUTE, |sim| sim.writable().is_some_and(|now| now != leader)).await.unwrap();
     sim.isolate(leader, false);
     sim.run_until("a rewind", MINUTE, |sim| sim.servers.state().children.is_child_running(leader)).await.unwrap();
-    for member in 0..3 {
-        sim.members[member].power_off();
+    for member in &mut sim.members {
+        member.power_off();
     }
     sim.start_agent(leader);
     let incarnation = sim.servers.state().servers[leader].incarnation;

@@ -14,8 +14,8 @@ async fn power_failure(seed: u64, later: Duration, recovery: Duration, sabotage:
     sim.servers.state().receives_no_wal.fill(true);
     sim.run_for(Duration::from_secs(1)).await?;
     let last = *sim.servers.state().servers[leader].wal.last().unwrap();
-    for member in 0..3 {
-        sim.members[member].power_off();
+    for member in &mut sim.members {
+        member.power_off();
     }
     sim.servers.state().receives_no_wal.fill(false);
     sim.servers.state().start_delay[leader] = recovery;
@@ -51,8 +51,8 @@ async fn no_row_is_lost_when_all_hosts_lose_power() {
 async fn a_leader_that_does_not_return_is_replaced() {
     let mut sim = Simulation::healthy(ClusterSetup::plain(3, 4)).await.unwrap();
     let leader = sim.leader().unwrap();
-    for member in 0..3 {
-        sim.members[member].power_off();
+    for member in &mut sim.members {
+        member.power_off();
     }
     sim.run_for(MINUTE).await.unwrap();
     for standby in (0..3).filter(|member| *member != leader) {

@@ -54,7 +54,7 @@ pub(super) fn flush() {
 fn write(entry: Entry) {
     match entry {
         Entry::Line(at, text) => {
-            let line = format!("{} {text}\n", at.to_zoned(local_zone()).strftime("%Y-%m-%d %H:%M:%S"));
+            let line = format!("{} {text}\n", at.to_zoned_datetime(local_zone()).strftime("%Y-%m-%d %H:%M:%S"));
             // The guard must go on even if standard error is closed.
             let _ = io::stderr().write_all(line.as_bytes());
         }

@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use jiff::{Timestamp, Zoned};
+use jiff::{Timestamp, ZonedDateTime};
 use serde_json::{Map, Value, json};
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level};
@@ -216,7 +216,7 @@ impl Format {
         (Self { is_json, pattern, fields, dateformat, static_fields, debug_loggers, began: now.timestamp() }, warnings)
     }
 
-    pub(super) fn line(&self, now: &Zoned, record: &LogRecord) -> String {
+    pub(super) fn line(&self, now: &ZonedDateTime, record: &LogRecord) -> String {
         let value = |name: &str| self.value(name, now, record);
         let trace = self.shows_trace(record).then(|| record.trace());
         if !self.is_json {
@@ -251,13 +251,13 @@ impl Format {
         record.level == Level::ERROR && !record.causes.is_empty() && self.debug_loggers.as_ref().is_none_or(is_shown)
     }
 
-    fn asctime(&self, now: &Zoned) -> String {
+    fn asctime(&self, now: &ZonedDateTime) -> String {
         let own = self.dateformat.as_ref().and_then(|format| jiff::fmt::strtime::format(format, now).ok());
         let millis = now.timestamp().as_millisecond().rem_euclid(1000);
         own.unwrap_or_else(|| format!("{},{millis:03}", now.strftime("%Y-%m-%d %H:%M:%S")))
     }
 
-    fn value(&self, name: &str, now: &Zoned, record: &LogRecord) -> Option<Value> {
+    fn value(&self, name: &str, now: &ZonedDateTime, record: &LogRecord) -> Option<Value> {
         let millis = now.timestamp().as_millisecond();
         Some(match name {
             "asctime" => json!(self.asctime(now)),
@@ -439,7 +439,7 @@ mod tests {
     }
 
     fn line(log: &str) -> String {
-        let now: Zoned = "2026-01-31T12:00:00.123+01:00[+01:00]".parse().unwrap();
+        let now: ZonedDateTime = "2026-01-31T12:00:00.123+01:00[+01:00]".parse().unwrap();
         let mut record = LogRecord::warning("pgherd_api::server", "it's \"so\"".to_owned());
         record.fields.insert("rule".to_owned(), json!(7));
         format(log).0.line(&now, &record)
@@ -454,7 +454,7 @@ mod tests {
 
     #[test]
     fn an_error_that_ends_the_agent_is_critical() {
-        let now: Zoned = "2026-01-31T12:00:00.123+01:00[+01:00]".parse().unwrap();
+        let now: ZonedDateTime = "2026-01-31T12:00:00.123+01:00[+01:00]".parse().unwrap();
         let mut record = LogRecord::warning("pgherd_agent::lifecycle", "the end".to_owned());
         record.level = Level::ERROR;
         let written = |record: &LogRecord, log: &str| format(log).0.line(&now, record);
@@ -491,7 +491,7 @@ mod tests {
         record.fields.insert("error".to_owned(), json!(chain(&outer)));
         record.fields.insert("file".to_owned(), json!("a b"));
         record.fields.insert("rule".to_owned(), json!(3));
-        let now: Zoned = "2026-01-31T12:00:00.123+01:00[+01:00]".parse().unwrap();
+        let now: ZonedDateTime = "2026-01-31T12:00:00.123+01:00[+01:00]".parse().unwrap();
         format(log).0.line(&now, &record)
     }
 
@@ -532,7 +532,7 @@ mod tests {
             record.fields.insert(name.to_owned(), json!(text));
         }
         (record.level, record.causes) = (Level::ERROR, vec![text.to_owned(), text.to_owned()]);
-        let now: Zoned = "2026-01-31T12:00:00.123+01:00[+01:00]".parse().unwrap();
+        let now: ZonedDateTime = "2026-01-31T12:00:00.123+01:00[+01:00]".parse().unwrap();
         for log in ["{}", "{format: '%(message)s'}", "{dateformat: '%Y'}"] {
             let line = format(log).0.line(&now, &record);
             assert!(!line.contains(|c| printable::is_control_code(c) && c != '\n'), "{line:?}");

@@ -78,7 +78,7 @@ impl Operator for LinkOperator<'_> {
         Box::new(self.session.progress(what))
     }
 
-    fn now(&self) -> jiff::Zoned {
+    fn now(&self) -> jiff::ZonedDateTime {
         self.session.now()
     }
 

@@ -4,7 +4,7 @@
 
 use jiff::civil::{Date, DateTime, Time, Weekday};
 use jiff::tz::{AmbiguousOffset, Offset};
-use jiff::{Span, Zoned};
+use jiff::{Span, ZonedDateTime};
 
 use super::{Guess, Schedule};
 
@@ -38,7 +38,7 @@ const IGNORED_TOKENS: [&str; 18] =
     [" ", ".", ",", ";", "-", "/", "'", "at", "on", "and", "ad", "m", "t", "of", "st", "nd", "rd", "th"];
 
 /// Parses a text; `None` if it is not a valid time.
-pub(super) fn parse(text: &str, now: &Zoned) -> Option<Schedule> {
+pub(super) fn parse(text: &str, now: &ZonedDateTime) -> Option<Schedule> {
     let words = split(text);
     let mut fields = ParsedFields::default();
     let mut at = 0;
@@ -131,7 +131,7 @@ struct ParsedFields {
 
 impl ParsedFields {
     /// Reads the next field and returns the number of tokens that it had; `None` if the text is invalid.
-    fn take(&mut self, words: &[String], now: &Zoned) -> Option<usize> {
+    fn take(&mut self, words: &[String], now: &ZonedDateTime) -> Option<usize> {
         let word = words[0].as_str();
         if word.starts_with(|c: char| c.is_ascii_digit()) {
             return self.take_number(words);
@@ -249,7 +249,7 @@ impl ParsedFields {
 
     /// Reads `UTC`, `Z`, the abbreviation of the local time zone, or an unknown name. `UTC+3` is refused because it is
     /// ambiguous: POSIX and ISO 8601 use opposite signs.
-    fn take_zone(&mut self, words: &[String], now: &Zoned) -> Option<usize> {
+    fn take_zone(&mut self, words: &[String], now: &ZonedDateTime) -> Option<usize> {
         let word = words[0].as_str();
         if words.get(1).is_some_and(|next| next == "+" || next == "-") {
             return None;
@@ -352,7 +352,7 @@ impl ParsedFields {
         could_be_month(first) && could_be_month(second) && first.value != second.value && !has_named_month
     }
 
-    fn complete(self, now: &Zoned) -> Option<Schedule> {
+    fn complete(self, now: &ZonedDateTime) -> Option<Schedule> {
         if self.date.is_empty() && self.weekday.is_none() && self.hour.is_none() {
             return None;
         }
@@ -396,7 +396,7 @@ impl ParsedFields {
         Some(match self.offset_seconds {
             Some(seconds) => Schedule { civil, offset: Offset::from_seconds(seconds).ok()?, guesses },
             None => {
-                let local = now.time_zone().to_ambiguous_zoned(civil);
+                let local = now.time_zone().to_ambiguous_zoned_datetime(civil);
                 if matches!(local.offset(), AmbiguousOffset::Fold { .. }) {
                     guesses.push(Guess::Offset);
                 }

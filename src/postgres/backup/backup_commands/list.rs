@@ -88,7 +88,7 @@ fn backup(entry: &Value, segment_size: u64) -> Result<Backup, String> {
 fn seconds(value: &Value) -> Option<i64> {
     let local = |text: &str| {
         let time = DateTime::strptime("%a %b %d %H:%M:%S %Y", text).ok()?;
-        Some(time.to_zoned(TimeZone::system()).ok()?.timestamp())
+        Some(time.to_zoned_datetime(TimeZone::system()).ok()?.timestamp())
     };
     let time = |text: &str| text.parse::<Timestamp>().ok().or_else(|| local(text));
     value.as_i64().or_else(|| Some(time(value.as_str()?)?.as_second()))
@@ -134,7 +134,7 @@ mod tests {
         let text = r#"{"backups_list": [{"backup_id": "20261201T084152", "status": "DONE",
             "begin_time": "Tue Dec  1 08:41:52 2026", "end_time": "Tue Dec  1 08:41:57 2026"}]}"#;
         let backup = read(text, SEGMENT).unwrap().remove(0);
-        let ended = jiff::civil::date(2026, 12, 1).at(8, 41, 57, 0).to_zoned(TimeZone::system()).unwrap();
+        let ended = jiff::civil::date(2026, 12, 1).at(8, 41, 57, 0).to_zoned_datetime(TimeZone::system()).unwrap();
         assert_eq!((backup.ended, backup.started), (ended.timestamp().as_second(), ended.timestamp().as_second() - 5));
     }
 

@@ -54,7 +54,8 @@ fn ready_times(cluster: &Cluster) -> Vec<Instant> {
     let (now, wall) = (Instant::now(), SystemTime::now());
     let time = |line: &str| {
         let civil: jiff::civil::DateTime = line.get(..23)?.parse().ok()?;
-        let logged = SystemTime::from(civil.to_zoned(jiff::tz::TimeZone::system()).ok()?.timestamp());
+        let logged =
+            SystemTime::try_from(civil.to_zoned_datetime(jiff::tz::TimeZone::system()).ok()?.timestamp()).ok()?;
         now.checked_sub(wall.duration_since(logged).ok()?)
     };
     let mut times = Vec::new();

@@ -84,7 +84,7 @@ async fn send(client: &mut Option<Client>, dsn: &str, statement: &str) -> Result
 
 async fn work(kind: Work, dsn: String, ledger: Arc<Mutex<Ledger>>) {
     let (mut client, mut last) = (None, Instant::now());
-    for number in 1.. {
+    for number in 1..=u64::MAX {
         let sent = Instant::now();
         let result = send(&mut client, &dsn, &kind.statement(number)).await;
         {
