@@ -150,6 +150,15 @@ impl Writer {
         overlapping.max_by_key(|(from, to)| *to - *from).expect("rows were acknowledged before and after")
     }
 
+    /// The acknowledgements before and after the outage that contains this time. A server that ends many sessions
+    /// answers its last commit late. So the outage includes each pause of over 200 ms that directly precedes it.
+    pub fn outage_around(&self, at: Instant) -> (Instant, Instant) {
+        let (from, to) = self.gap_around(at, at);
+        let earlier = self.gaps().into_iter().rev().skip_while(|gap| gap.1 > from);
+        let first = earlier.take_while(|(from, to)| *to - *from > Duration::from_millis(200)).last();
+        (first.map_or(from, |gap| gap.0), to)
+    }
+
     fn gaps(&self) -> Vec<(Instant, Instant)> {
         self.rows().windows(2).map(|pair| (pair[0].at, pair[1].at)).collect()
     }

@@ -90,7 +90,8 @@ impl Usual<'_> {
         let (now, wall) = (Instant::now(), SystemTime::now());
         let time = |line: &str| {
             let civil: jiff::civil::DateTime = line.get(..23)?.parse().ok()?;
-            let logged = SystemTime::from(civil.to_zoned(jiff::tz::TimeZone::system()).ok()?.timestamp());
+            let logged =
+                SystemTime::try_from(civil.to_zoned_datetime(jiff::tz::TimeZone::system()).ok()?.timestamp()).ok()?;
             now.checked_sub(wall.duration_since(logged).ok()?)
         };
         let logs =
@@ -105,9 +106,11 @@ impl Usual<'_> {
         self.until("outage", || self.writer.interruptions() > interruptions);
         let interrupted = Instant::now();
         self.writing_host();
-        let (stopped, resumed) = self.writer.gap_around(began, interrupted);
-        let [promoting, ready] = ["received promote request", "is ready to accept connections"]
-            .map(|text| self.logged(text, stopped).map(|at| at.min(resumed)));
+        let promoting = self.logged("received promote request", began);
+        // Patroni restarts a crashed server without a promotion.
+        let (stopped, resumed) =
+            promoting.map_or_else(|| self.writer.gap_around(began, interrupted), |at| self.writer.outage_around(at));
+        let ready = self.logged("is ready to accept connections", stopped).map(|at| at.min(resumed));
         let (stopped_at, resumed) = (Some(stopped), Some(resumed));
         let spans = [(stopped_at, resumed), (stopped_at, promoting), (promoting, ready), (ready, resumed)];
         (stopped, spans.map(|(from, to)| from.zip(to).map_or(f64::NAN, |(from, to)| (to - from).as_secs_f64())))
