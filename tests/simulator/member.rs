@@ -589,6 +589,8 @@ fn rules(servers: &Arc<Servers>, index: usize, sabotage: Option<Sabotage>, proce
     let servers = Arc::clone(servers);
     let is_cut = AtomicBool::new(false);
     let last = Mutex::new((0, String::new()));
+    // When the server was probed, while a cycle has further decisions.
+    let cycle_probed_ms = Mutex::new(None);
     Arc::new(move |seen: &Observation, memory: &Memory| {
         if is_cut.load(Ordering::Relaxed) {
             process.end();
@@ -605,11 +607,14 @@ fn rules(servers: &Arc<Servers>, index: usize, sabotage: Option<Sabotage>, proce
             (None, None) => pgherd::ha::decide(seen, memory),
         };
         let mut state = servers.state();
-        if sabotage.is_none()
-            && site_fault.is_none()
-            && let Some(finding) = pgherd::ha::check(seen, &decision).first()
-        {
+        let is_sound = sabotage.is_none() && site_fault.is_none();
+        if is_sound && let Some(finding) = pgherd::ha::check(seen, &decision).first() {
             state.report_violation(format!("{}: {}", servers.names[index], finding.0));
+        }
+        let probed_ms = seen.now_ms.saturating_sub(seen.instance.age_ms.unwrap_or(0));
+        let earlier_ms = std::mem::replace(&mut *cycle_probed_ms.lock(), decision.again.then_some(probed_ms));
+        if is_sound && earlier_ms.is_some_and(|earlier_ms| earlier_ms != probed_ms) {
+            state.report_violation(format!("{}: the probe has not aged within a cycle", servers.names[index]));
         }
         if let Some(is_safe) = handover_kind(seen, &decision) {
             state.record_handover(index, is_safe);

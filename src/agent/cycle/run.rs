@@ -305,6 +305,8 @@ impl Runner {
 
     /// Decides again as long as the rules ask for the outcome of their steps. Returns the last decision.
     async fn decide_and_execute(&mut self, seen: &mut Observation) -> Decision {
+        seen.now_ms = self.to_ms(Instant::now());
+        let probed_ms = seen.now_ms.saturating_sub(seen.instance.age_ms.unwrap_or(0));
         let mut decision = self.decide(seen);
         let mut rounds = 1;
         loop {
@@ -316,6 +318,9 @@ impl Runner {
                 break;
             }
             rounds += 1;
+            // A step may have waited seconds for the DCS, and the probe is older by that time.
+            seen.now_ms = self.to_ms(Instant::now());
+            seen.instance.age_ms = Some(seen.now_ms.saturating_sub(probed_ms));
             decision = self.decide(seen);
         }
         if rounds >= MAX_DECISIONS {
@@ -324,10 +329,9 @@ impl Runner {
         decision
     }
 
-    /// Updates the parts of the observation that change within a cycle, and makes one decision.
+    /// Updates what other tasks and the steps have changed in the observation, and makes one decision.
     fn decide(&mut self, seen: &mut Observation) -> Decision {
         let shared = &self.executor.shared;
-        seen.now_ms = self.to_ms(Instant::now());
         seen.failsafe_peer = shared.read(|state| state.failsafe_request.clone()).map(|(request, at)| FailsafePeer {
             name: request.name,
             conn_url: request.conn_url,
