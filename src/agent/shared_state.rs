@@ -135,7 +135,7 @@ pub struct AgentState {
     pub namesakes: Vec<String>,
     /// The last list of a primary's hot pages, with its time in milliseconds since the epoch.
     pub(super) hot_pages: Option<(i64, Arc<HotPages>)>,
-    /// See [`pgherd_cluster::MemberReport::is_warming`].
+    /// The standby is loading the leader's last list of hot pages.
     pub(super) is_warming: bool,
     /// See [`pgherd_cluster::MemberReport::groups`].
     pub(super) groups: Option<GroupsReport>,

@@ -82,7 +82,8 @@ pub struct MemberReport {
     pub after_crash: Option<AfterCrash>,
     /// Only in the key of a primary: when it has listed its hot pages, in milliseconds since the epoch.
     pub hot_pages: Option<i64>,
-    /// Only in the key of a standby: it is loading the leader's last list of hot pages.
+    /// Only in the key of a standby: it is still getting ready to lead. It loads the leader's last list of hot pages,
+    /// or its server may not use the `synchronous_standby_names` that it needs as a primary.
     #[serde(rename = "warming")]
     pub is_warming: bool,
     /// Only of a primary: its commits wait for standbys that do not confirm them.

@@ -13,7 +13,7 @@ use super::decision::Task;
 use super::memory::Memory;
 use super::observation::Observation;
 use super::returning::wal_on_disk;
-use super::timeline_owner;
+use super::{sync, timeline_owner};
 
 /// The value for `members/NAME`. The WAL part is omitted while a long task other than a promotion runs, and when the
 /// server did not respond.
@@ -86,6 +86,7 @@ fn report(seen: &Observation, memory: &Memory) -> MemberReport {
         is_api_open: seen.node.is_api_open,
         connecting_since: memory.stream.connecting_since.filter(|_| awaits_upstream),
         namesakes: memory.sync.namesakes.keys().cloned().collect(),
+        is_warming: sync::awaits_own_names(seen, memory),
         uses_slot: memory.stream.uses_own_slot && is_sync_standby,
         synced_slots: Some(slots.filter(|slot| slot.is_synced && !slot.is_lost()).count()).filter(|count| *count > 0),
         timeline_creator: timeline_owner::unrecorded(seen, memory),

@@ -13,7 +13,7 @@ use super::decision::Step;
 use super::departure;
 use super::memory::{Condition, Memory};
 use candidates::{await_lag, await_senders, choose, mark_ready, position};
-pub(super) use promotion::{before_promotion, observe_names, prepare_standby_names, restore_sync};
+pub(super) use promotion::{awaits_own_names, before_promotion, observe_names, prepare_standby_names, restore_sync};
 pub use watch::{CommitWatch, Look};
 
 mod by_priority;

@@ -27,7 +27,7 @@ const FRESH_MS: u64 = 3_000;
 /// A candidate replays this much WAL while the primary shuts down, and more before that.
 const BACKLOG_BYTES: u64 = 8_000_000;
 
-/// How long the primary waits for that, and for a candidate that loads its hot pages; then it stops all the same.
+/// How long the primary waits for that, and for a candidate that reports `warming`; then it stops all the same.
 const PREPARE_MS: u64 = 5_000;
 
 /// After the end of the server no more WAL is sent; what was sent reaches the standby's disk within this time.
@@ -81,8 +81,8 @@ pub(super) fn candidate_lag(cx: &mut Context<'_>, request: &FailoverKey) -> Cand
     CandidateLag::Waiting
 }
 
-/// Whether a candidate is still replaying a backlog, or loading the hot pages. One that delays its replay on
-/// purpose would not get closer.
+/// Whether a candidate is still replaying a backlog, or [getting ready to lead](MemberReport::is_warming). One that
+/// delays its replay on purpose would not get closer.
 fn is_preparing(cx: &Context<'_>) -> bool {
     let is_busy = |name: &MemberName| {
         let report =

@@ -3,7 +3,8 @@
 use crate::backoff;
 use crate::context::{Context, Flow, PASS, RuleResult};
 use crate::decision::Step;
-use crate::memory::Condition;
+use crate::memory::{Condition, Memory};
+use crate::observation::Observation;
 use crate::reason::Line;
 use pgherd_cluster::{ClusterView, MemberName, Names, StandbyNames, SyncState};
 
@@ -135,6 +136,18 @@ pub(crate) fn observe_names(cx: &mut Context<'_>) {
     if monitor.in_recovery && now < settled {
         cx.wake_within(settled - now);
     }
+}
+
+/// Whether this standby would have to begin as the only member in `/sync`, only because its server may not use
+/// `synchronous_standby_names` yet. No member could take over from it then, so a switchover waits for that. In quorum
+/// mode, that includes a standby which is about to enter `/sync`.
+pub(crate) fn awaits_own_names(seen: &Observation, memory: &Memory) -> bool {
+    let (settings, tags) = (&seen.settings, &seen.node.tags);
+    let Some(sync) = seen.view().map(|view| &view.sync).filter(|sync| !sync.is_empty()) else { return false };
+    let keeps_voters = settings.is_quorum() || (settings.is_synchronous() && settings.synchronous_mode_strict);
+    let will_vote = settings.is_quorum() && !tags.nosync() && tags.replicatefrom().is_none();
+    let is_standby = seen.instance.is_primary() == Some(false);
+    keeps_voters && is_standby && (will_vote || sync.is_voter(&seen.node.name)) && !memory.sync.is_in_force
 }
 
 /// Notes an unreachable DCS, and forgets what only holds on a primary in a synchronous mode.

@@ -56,6 +56,29 @@ async fn a_lost_or_isolated_leader_is_replaced_within_two_and_a_half_seconds() {
     }
 }
 
+/// The candidate's server has just started, so it has had its `synchronous_standby_names` for less than two seconds.
+#[tokio::test(start_paused = true)]
+async fn a_switchover_to_a_member_that_has_just_returned_leaves_no_blind_moment() {
+    for (seed, absence) in (0..).zip(["lost replica", "lost leader", "switchover"]) {
+        let (mut sim, first) = witnessed(3, seed, "quorum").await;
+        let candidate = if absence == "lost replica" { (first + 1) % 3 } else { first };
+        if absence == "switchover" {
+            sim.request_failover(&json!({"leader": sim.name(first)}));
+            other_writes(&mut sim, first).await.unwrap();
+        } else {
+            sim.members[candidate].power_off();
+            sim.run_for(MINUTE).await.unwrap();
+            sim.ensure_agent(candidate);
+        }
+        sim.run_until("return", MINUTE, |sim| sim.is_healthy() && sim.voters().contains(&candidate)).await.unwrap();
+        let leader = sim.leader().unwrap();
+        sim.request_failover(&json!({"leader": sim.name(leader), "member": sim.name(candidate)}));
+        other_writes(&mut sim, leader).await.unwrap();
+        sim.run_for(ms(500)).await.unwrap();
+        assert!(sim.voters().len() == 2 && sim.is_witnessed(), "{absence}\n{}", sim.log_text());
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_leader_that_can_only_send_is_replaced_before_its_lease_ends() {
     let (mut sim, leader) = witnessed(3, 1, "quorum").await;
