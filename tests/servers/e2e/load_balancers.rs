@@ -92,6 +92,8 @@ async fn writes_follow_the_leader_through_haproxy_and_pgbouncer() {
     cluster.kill_agent(leader);
     cluster.start(leader);
     cluster.wait_healthy(LONG).await;
+    // The new agent rewrites the leader key, and its guard can only release the revision that a later cycle has read.
+    cluster.wait_dcs_read(&[leader], LONG).await;
     writes(Instant::now()).await;
     assert_eq!(interruptions(), before, "{}", cluster_logs(&cluster));
 
@@ -207,7 +209,7 @@ fn a_second_process_ends_the_pause(cluster: &Cluster, pool: u16, limit_ms: u64, 
     writeln!(input, "{}", json!({"poolers": [pooler], "limit_ms": limit_ms})).unwrap();
     let mut lines = BufReader::new(process.0.stdout.take().unwrap()).lines();
     assert_eq!(lines.next().unwrap().unwrap(), "ready");
-    let input = Some(input).filter(|_| !is_killed);
+    let input = (!is_killed).then_some(input);
     assert_eq!(lines.next().unwrap().unwrap(), "resumed", "{}", cluster_logs(cluster));
     drop(input);
 }
