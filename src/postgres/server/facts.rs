@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use tokio::time::Instant;
 
@@ -11,6 +11,7 @@ use pgherd_cluster::faulty_setting::FaultySetting;
 use pgherd_cluster::symptoms::{LinkFault, WriteObstacle};
 use pgherd_cluster::{ArchiveNeed, Archiving, ControlData, Lsn, PendingValue, Role, Timeline, Upstream, WalOnDisk};
 use pgherd_config::by_role::SettingsRole;
+use pgherd_io::clock::{Clock, SystemClock};
 
 use super::target_timeline::ForeignTimeline;
 use super::{custom_bootstrap, probe};
@@ -38,6 +39,8 @@ pub(super) struct ServerFacts {
     pub(super) is_to_be_promoted: bool,
     /// What the next promotion expects from the archive.
     pub(super) archive_need: ArchiveNeed,
+    /// When the agent first began to prepare the promotion.
+    pub(super) promotion_began: Option<Instant>,
     /// When the agent first requested the promotion.
     pub(super) promoting_since: Option<Instant>,
     /// When the promoted server began to accept writes.
@@ -135,12 +138,23 @@ impl ServerFacts {
         self.archiving.filter(|_| self.has_archive).map(|measured| Archiving { foreign_timeline, ..measured })
     }
 
+    /// Records that a server which this agent promotes accepts writes. `written`: the time of its control file, if that
+    /// says `in production`. PostgreSQL writes the file at the end of the recovery, and a busy agent may look seconds
+    /// later. A time outside of the promotion is that of another write, or of another clock.
+    pub(super) fn note_writable(&mut self, written: Option<SystemTime>) {
+        let Some(began) = self.promotion_began else { return };
+        let now = Instant::now();
+        let age = written.and_then(|at| SystemClock.since_epoch().checked_sub(at.duration_since(UNIX_EPOCH).ok()?));
+        let since = age.and_then(|age| now.checked_sub(age)).filter(|since| *since >= began).unwrap_or(now);
+        self.writable_since = Some(self.writable_since.map_or(since, |found| found.min(since)));
+    }
+
     /// Sets the postmaster, and forgets what was known about the previous one.
     pub(super) fn set_postmaster(&mut self, postmaster: Option<Postmaster>) {
         self.postmaster = postmaster;
         self.is_adopted = false;
         (self.is_promoted_by_others, self.is_to_be_promoted) = (None, false);
-        (self.promoting_since, self.writable_since) = (None, None);
+        (self.promotion_began, self.promoting_since, self.writable_since) = (None, None, None);
         (self.start_time, self.version, self.is_rewindable) = (None, None, None);
         (self.has_archive, self.archiving) = (false, None);
         self.archive_need = ArchiveNeed::default();
@@ -157,4 +171,30 @@ pub(super) enum Obstacle {
     Unkillable(UnkillablePrograms),
     /// The old data cannot be moved out of the way.
     Removal(String),
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn the_control_file_tells_when_a_server_became_writable() {
+        let ago = |seconds| Some(UNIX_EPOCH + SystemClock.since_epoch() - Duration::from_secs(seconds));
+        for (case, written, writable_seconds) in [
+            ("it is noticed late", ago(3), 3),
+            ("the file is from before the promotion", ago(6), 0),
+            ("the file is from the future", ago(0).map(|now| now + Duration::from_secs(60)), 0),
+            ("the file is not known", None, 0),
+        ] {
+            let promotion_began = Instant::now().checked_sub(Duration::from_secs(5));
+            let mut facts = ServerFacts { promotion_began, ..ServerFacts::default() };
+            facts.note_writable(written);
+            // A checkpoint has written the file again.
+            facts.note_writable(ago(0));
+            let writable = facts.writable_since.unwrap().elapsed();
+            assert_eq!(writable.as_secs_f64().round(), f64::from(writable_seconds), "{case}");
+        }
+    }
 }

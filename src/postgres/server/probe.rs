@@ -15,7 +15,8 @@ use tokio_util::sync::CancellationToken;
 use crate::client::connection::ConnectionFailure;
 use crate::client::query::{self, MonitorResult, MonitorScope};
 use crate::client::replication::{ConnectionTarget, Replication};
-use crate::data::{control_data, data_dir, mounts, promotion, unfinished};
+use crate::data::control_data::{self, ClusterState};
+use crate::data::{data_dir, mounts, promotion, unfinished};
 use crate::processes::process::{PidFile, PidFileOwner, Postmaster};
 use crate::processes::programs::Program;
 use crate::processes::{orphans, process_tree, sockets};
@@ -55,6 +56,8 @@ pub(super) struct DataDirFacts {
     is_promotion_requested: bool,
     archive_progress: Option<u64>,
     control_stamp: Option<(SystemTime, u64)>,
+    /// The control file said so just before its stamp was read.
+    is_in_production: bool,
     rewind_program: PathBuf,
     copy_idle: Option<Duration>,
 }
@@ -242,9 +245,6 @@ async fn read_files(inner: &Arc<ServerInner>, limit: Duration) -> Option<DataDir
     let here = Arc::clone(inner);
     let read = move || {
         let directory = here.installation.data_dir();
-        let control_stamp = std::fs::metadata(directory.join("global/pg_control"))
-            .ok()
-            .and_then(|metadata| Some((metadata.modified().ok()?, metadata.ino())));
         let present = mounts::inspect_with_volume(&directory);
         let is_present = present == DataDir::Present;
         let postmaster = match here.installation.pid_file_owner() {
@@ -254,7 +254,12 @@ async fn read_files(inner: &Arc<ServerInner>, limit: Duration) -> Option<DataDir
         if postmaster.is_none() && is_present {
             kill_orphans_once(&here, &directory);
         }
-        let system_id = control_data::read_control_head(&directory).and_then(|head| head.system_id);
+        let head = control_data::read_control_head(&directory);
+        let is_in_production = head.as_ref().is_some_and(|head| head.state == ClusterState::Production);
+        let control_stamp = std::fs::metadata(directory.join("global/pg_control"))
+            .ok()
+            .and_then(|metadata| Some((metadata.modified().ok()?, metadata.ino())));
+        let system_id = head.and_then(|head| head.system_id);
         let (shortage, control_error) = if system_id.is_none() { open_error(&directory) } else { (None, None) };
         let unfinished = unfinished::read_marker(&directory);
         let is_to_be_started = is_present && postmaster.is_none() && unfinished.is_none();
@@ -277,6 +282,7 @@ async fn read_files(inner: &Arc<ServerInner>, limit: Duration) -> Option<DataDir
             unfinished,
             data_dir: present,
             control_stamp,
+            is_in_production,
             // Where the programs are depends on the version of the data.
             rewind_program: here.installation.program_path("pg_rewind"),
             copy_idle: here.installation.copy_idle(),
@@ -451,8 +457,8 @@ async fn server_facts(
         known.timeline = answer.monitor.timeline.or(known.timeline);
         known.replayed = answer.monitor.in_recovery.then_some(answer.monitor.replay_lsn);
         known.foreign_timeline.take_if(|foreign| Some(foreign.timeline) <= answer.monitor.timeline);
-        if !answer.monitor.in_recovery && known.promoting_since.is_some() {
-            known.writable_since.get_or_insert_with(Instant::now);
+        if !answer.monitor.in_recovery && known.writable_since.is_none() {
+            known.note_writable(files.control_stamp.filter(|_| files.is_in_production).map(|(written, _)| written));
         }
         known.is_adopted
     };

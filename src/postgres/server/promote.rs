@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use jiff::Timestamp;
 use tokio::time::Instant;
@@ -20,16 +20,13 @@ use crate::wal::skipped_timelines::reserve_timelines;
 use crate::wal::{abandoned_segments, unused_segments, wal_fetch};
 use crate::{PgError, blocking};
 use pgherd_cluster::{HistoryLine, Role, Timeline};
-use pgherd_io::clock::{Clock, SystemClock, local_zone};
+use pgherd_io::clock::local_zone;
 use pgherd_io::spawn;
 
 use super::{ServerInner, failure, file_check, follow, settings, target_timeline};
 
 /// How often the control file is read.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-
-/// Maximum time between the end of the recovery and its detection. An older control file says nothing about that end.
-const DETECTION_LIMIT: Duration = Duration::from_secs(1);
 
 /// Time limit for `pg_ctl promote -W`, which only creates a file and sends a signal.
 const ISSUE_LIMIT: Duration = Duration::from_secs(30);
@@ -75,6 +72,7 @@ pub(super) async fn promote(
         return Err(PgError::Cancelled);
     }
     inner.slot_maintenance.cancel_round();
+    inner.known.lock().promotion_began.get_or_insert_with(Instant::now);
     if !in_production(inner).await {
         let requested = request(inner, postmaster, cancel).await;
         requested.inspect_err(|_| inner.known.lock().is_to_be_promoted = false)?;
@@ -204,22 +202,9 @@ async fn in_production(inner: &ServerInner) -> bool {
     if read_control_head(&data_dir).is_none_or(|head| head.state != ClusterState::Production) {
         return false;
     }
-    {
-        let since = writable_since(&data_dir);
-        let mut known = inner.known.lock();
-        known.writable_since = Some(known.writable_since.map_or(since, |found| found.min(since)));
-    }
+    let written = std::fs::metadata(data_dir.join("global/pg_control")).and_then(|metadata| metadata.modified());
+    inner.known.lock().note_writable(written.ok());
     inner.installation.control_data().await.is_ok_and(|control| control.cluster_state == "in production")
-}
-
-/// When a server that was just found in production began to accept writes. PostgreSQL writes the control file in that
-/// moment, so the time of this file is more exact than the time of the detection.
-fn writable_since(data_dir: &Path) -> Instant {
-    let now = Instant::now();
-    let written = std::fs::metadata(data_dir.join("global/pg_control")).and_then(|metadata| metadata.modified()).ok();
-    let written = written.and_then(|at| at.duration_since(UNIX_EPOCH).ok());
-    let age = written.and_then(|written| SystemClock.since_epoch().checked_sub(written));
-    age.filter(|age| *age < DETECTION_LIMIT).and_then(|age| now.checked_sub(age)).unwrap_or(now)
 }
 
 /// See [`Postgres::commits_left_in_archive`](crate::Postgres::commits_left_in_archive).
@@ -260,20 +245,6 @@ fn local(at: Timestamp) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_control_file_tells_when_a_server_became_writable() {
-        let root = tempfile::tempdir().unwrap();
-        let now = Instant::now();
-        assert!(writable_since(root.path()) >= now, "without a file, it is the time of the detection");
-        std::fs::create_dir(root.path().join("global")).unwrap();
-        let file = std::fs::File::create(root.path().join("global/pg_control")).unwrap();
-        let write_before = |age: Duration| file.set_modified((UNIX_EPOCH + SystemClock.since_epoch()) - age).unwrap();
-        write_before(Duration::from_millis(100));
-        assert!(writable_since(root.path()) < Instant::now() - Duration::from_millis(100));
-        write_before(Duration::from_secs(60));
-        assert!(writable_since(root.path()) >= now, "that was another write");
-    }
 
     #[test]
     fn history_time_is_the_modification_time() {

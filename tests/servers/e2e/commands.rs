@@ -24,6 +24,26 @@ async fn reported_write_pause_is_that_of_a_client() {
     operations::reported_pause_is_that_of_a_client(&cluster().await).await;
 }
 
+/// On a starved host, the agent learns late that its server is promoted. `n0` does so by a cycle, for which it stands
+/// still at first, and `n1` by the end of `pg_ctl`.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_promotion_that_is_noticed_late_does_not_lengthen_the_reported_pause() {
+    let settings = json!({"ttl": 30, "loop_wait": 10, "retry_timeout": 10});
+    let mut cluster = Cluster::new(Store::Etcd, &[AgentKind::Pgherd; 2], settings);
+    let agent_stands_still = "kill -STOP $PPID; sleep 2; kill -CONT $PPID";
+    for (i, delay) in [format!("{agent_stands_still}; sleep 2"), agent_stands_still.to_owned()].iter().enumerate() {
+        let script = format!("#!/bin/sh\nBIN/pg_ctl \"$@\" || exit\nif [ \"$1\" = promote ]; then {delay}; fi\n");
+        let pg_ctl = cluster.write_script(&format!("pg_ctl-{i}"), &script);
+        cluster.reconfigure(i, |document| document["postgresql"]["bin_name"] = json!({"pg_ctl": pg_ctl}));
+        cluster.start(i);
+    }
+    let clients = operations::MeasuringClients::start(&cluster).await;
+    for _ in 0..2 {
+        let pause = clients.switch_over(&cluster).await;
+        assert!(pause.reported < pause.measured + 500.0, "{pause:?}\n{}", cluster.dump());
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn operator_commands_work_on_a_live_cluster() {
     let mut cluster = cluster().await;

@@ -66,22 +66,38 @@ fn usual_interval(writes: &[Instant]) -> f64 {
     intervals[intervals.len() / 2].as_secs_f64() * 1e3
 }
 
-/// The time without writes that a switchover reports is that of a client which writes to every member all the time.
-#[allow(clippy::print_stdout, reason = "the result of the measurement")]
-pub async fn reported_pause_is_that_of_a_client(cluster: &Cluster) {
-    let mut leader = cluster.wait_leader(LONG, |_| true).await;
-    cluster.sql(leader, "CREATE TABLE measured ()").await.unwrap();
-    let acknowledged: Vec<Arc<Mutex<Vec<Instant>>>> = cluster.members.iter().map(|_| Arc::default()).collect();
-    let mut writers = JoinSet::new();
-    for (member, times) in cluster.members.iter().zip(&acknowledged) {
-        writers.spawn(write_to(member.pg_port, Arc::clone(times)));
+/// Clients that write to every member all the time.
+pub struct MeasuringClients {
+    acknowledged: Vec<Arc<Mutex<Vec<Instant>>>>,
+    _writers: JoinSet<()>,
+}
+
+/// The time without writes of a switchover, in milliseconds.
+#[derive(Debug)]
+pub struct Pause {
+    pub reported: f64,
+    pub measured: f64,
+    /// The usual time between two writes before it.
+    interval: f64,
+}
+
+impl MeasuringClients {
+    pub async fn start(cluster: &Cluster) -> Self {
+        let leader = cluster.wait_leader(LONG, |_| true).await;
+        cluster.sql(leader, "CREATE TABLE measured ()").await.unwrap();
+        let acknowledged: Vec<Arc<Mutex<Vec<Instant>>>> = cluster.members.iter().map(|_| Arc::default()).collect();
+        let mut writers = JoinSet::new();
+        for (member, times) in cluster.members.iter().zip(&acknowledged) {
+            writers.spawn(write_to(member.pg_port, Arc::clone(times)));
+        }
+        Self { acknowledged, _writers: writers }
     }
-    let writes = |member: usize| acknowledged[member].lock().clone();
-    let (mut exact, mut excesses) = (0, Vec::new());
-    while exact < EXACT {
-        let text = "further apart than two intervals, in milliseconds";
-        assert!(excesses.len() < MAX_MEASURED, "{text}: {excesses:.0?}\n{}", cluster.dump());
-        acknowledged.iter().for_each(|times| times.lock().clear());
+
+    /// Makes the next member the leader of a healthy cluster.
+    pub async fn switch_over(&self, cluster: &Cluster) -> Pause {
+        let leader = cluster.settled_leader(LONG).await;
+        let writes = |member: usize| self.acknowledged[member].lock().clone();
+        self.acknowledged.iter().for_each(|times| times.lock().clear());
         cluster.until("writes to the leader", LONG, async || writes(leader).len() > 10).await;
         let next = (leader + 1) % cluster.members.len();
         cluster.run_ctl(&["switchover", "e2e", "--candidate", &cluster.members[next].name, "--force"]);
@@ -91,17 +107,26 @@ pub async fn reported_pause_is_that_of_a_client(cluster: &Cluster) {
             recorded.is_some()
         };
         cluster.until("the record of the new leader", LONG, is_recorded).await;
-        let reported = recorded.unwrap() * 1e3;
         cluster.until("writes to the next leader", LONG, async || !writes(next).is_empty()).await;
         let before = writes(leader);
         let measured = (writes(next)[0] - *before.last().unwrap()).as_secs_f64() * 1e3;
-        let interval = usual_interval(&before);
+        Pause { reported: recorded.unwrap() * 1e3, measured, interval: usual_interval(&before) }
+    }
+}
+
+/// The time without writes that a switchover reports is that of a client which writes to every member all the time.
+#[allow(clippy::print_stdout, reason = "the result of the measurement")]
+pub async fn reported_pause_is_that_of_a_client(cluster: &Cluster) {
+    let clients = MeasuringClients::start(cluster).await;
+    let (mut exact, mut excesses) = (0, Vec::new());
+    while exact < EXACT {
+        let text = "further apart than two intervals, in milliseconds";
+        assert!(excesses.len() < MAX_MEASURED, "{text}: {excesses:.0?}\n{}", cluster.dump());
+        let Pause { reported, measured, interval } = clients.switch_over(cluster).await;
         println!("no writes for {reported:.0} ms as reported; a client, every {interval:.0} ms: {measured:.0} ms");
         let excess = (measured - reported).abs() - 2.0 * interval;
         exact += usize::from(excess <= LIMIT);
         excesses.push(excess);
-        cluster.wait_healthy(LONG).await;
-        leader = next;
     }
 }
 
