@@ -444,7 +444,7 @@ impl InstanceState {
         for duration in [&mut self.down_ms, &mut self.writable_ms].into_iter().flatten() {
             *duration = duration.saturating_add(ms);
         }
-        self.age_ms = (ms > 0).then_some(ms);
+        self.age_ms = Some(self.age_ms.unwrap_or(0).saturating_add(ms)).filter(|age_ms| *age_ms > 0);
         self
     }
 

@@ -22,7 +22,7 @@ use super::decision::Task;
 pub struct Observation {
     /// Milliseconds of this process's monotonic clock.
     pub now_ms: u64,
-    /// Milliseconds since the epoch; used for schedules only.
+    /// The wall clock at `now_ms`, in milliseconds since the epoch. Only schedules and published times use it.
     pub wall_ms: i64,
     /// This member's configuration.
     pub node: NodeConfig,
@@ -369,6 +369,16 @@ impl Observation {
             Snapshot::Read(view) => Some(view),
             Snapshot::Unreachable(_) => None,
         }
+    }
+
+    /// Moves the observation to a later moment of its cycle: a step may have waited seconds for the DCS. Both clocks
+    /// and all durations advance together, so that each duration still leads back to the same event.
+    pub fn advance_to(&mut self, now_ms: u64) {
+        let passed_ms = now_ms.saturating_sub(self.now_ms);
+        self.now_ms += passed_ms;
+        self.wall_ms = self.wall_ms.saturating_add_unsigned(passed_ms);
+        self.served_ago_ms = self.served_ago_ms.map(|ago_ms| ago_ms.saturating_add(passed_ms));
+        self.instance = std::mem::take(&mut self.instance).later_by(passed_ms);
     }
 
     /// Whether this member's lease is certainly valid now.

@@ -247,6 +247,8 @@ impl Runner {
         if matches!(view, Snapshot::Read(_)) && began.elapsed() >= executor.settings.dynamic.ttl {
             (view, instance) = executor.observe().await;
         }
+        // The probe's durations count up to this moment.
+        let (now_ms, wall_ms) = (as_ms(self.began.elapsed()), executor.ports.clock.now_ms());
         if instance.is_postmaster_alive && instance.is_primary() != Some(false) {
             instance.commits = executor.shared.read(|state| state.commits.clone());
         }
@@ -256,8 +258,8 @@ impl Runner {
         }
         let (settings, fence) = (executor.settings.dynamic.clone(), executor.fence());
         let mut seen = Observation {
-            now_ms: 0,
-            wall_ms: executor.ports.clock.now_ms(),
+            now_ms,
+            wall_ms,
             node: executor.settings.node.clone(),
             view,
             instance,
@@ -305,8 +307,6 @@ impl Runner {
 
     /// Decides again as long as the rules ask for the outcome of their steps. Returns the last decision.
     async fn decide_and_execute(&mut self, seen: &mut Observation) -> Decision {
-        seen.now_ms = self.to_ms(Instant::now());
-        let probed_ms = seen.now_ms.saturating_sub(seen.instance.age_ms.unwrap_or(0));
         let mut decision = self.decide(seen);
         let mut rounds = 1;
         loop {
@@ -318,9 +318,6 @@ impl Runner {
                 break;
             }
             rounds += 1;
-            // A step may have waited seconds for the DCS, and the probe is older by that time.
-            seen.now_ms = self.to_ms(Instant::now());
-            seen.instance.age_ms = Some(seen.now_ms.saturating_sub(probed_ms));
             decision = self.decide(seen);
         }
         if rounds >= MAX_DECISIONS {
@@ -329,8 +326,9 @@ impl Runner {
         decision
     }
 
-    /// Updates what other tasks and the steps have changed in the observation, and makes one decision.
+    /// Updates what time, other tasks and the steps have changed in the observation, and makes one decision.
     fn decide(&mut self, seen: &mut Observation) -> Decision {
+        seen.advance_to(self.to_ms(Instant::now()));
         let shared = &self.executor.shared;
         seen.failsafe_peer = shared.read(|state| state.failsafe_request.clone()).map(|(request, at)| FailsafePeer {
             name: request.name,

@@ -32,6 +32,28 @@ fn a_leader_publishes_why_and_when_it_stopped() {
     assert_eq!(end.at_ms, Some(scenario.seen.wall_ms - 150));
 }
 
+/// The server has been down for 150 ms when a step begins to wait 3 s for the DCS.
+#[test]
+fn a_wait_within_a_cycle_does_not_move_the_stop() {
+    let mut leads = scenario("a", cluster().build()).running(true);
+    leads.seen.view = Snapshot::Unreachable("refused".into());
+    leads.memory = leads.decide().memory;
+    let mut down = leads.stopped("in production");
+    down.seen.now_ms += 200;
+    (down.seen.instance.down_ms, down.seen.served_ago_ms) = (Some(150), Some(160));
+    let times = |it: &Scenario| {
+        let memory = it.decide().memory.leader_change;
+        (memory.stopped_ms, memory.end.map(|end| (end.at_ms, end.served_until_ms)))
+    };
+    let (now_ms, wall_ms) = (down.seen.now_ms, down.seen.wall_ms);
+    let expected = (Some(now_ms - 150), Some((Some(wall_ms - 150), Some(wall_ms - 160))));
+    for waited_ms in [0, 1_000, 3_000] {
+        down.seen.advance_to(now_ms + waited_ms);
+        assert_eq!(times(&down), expected, "{waited_ms}");
+    }
+    assert_eq!((down.seen.wall_ms, down.seen.instance.age_ms), (wall_ms + 3_000, Some(3_000)));
+}
+
 #[test]
 fn a_returned_leader_publishes_the_end_of_its_wal() {
     let mut scenario = scenario("a", cluster().leader("b").build()).stopped("shut down");
