@@ -434,7 +434,9 @@ pub async fn release_leader_key(path: Option<&Path>, revision: u64) -> Result<Ex
     tls::install_provider();
     let files = ConfigFiles::read(path, std::env::vars().collect(), SecretScope::Dcs).map_err(StartError)?;
     let dcs = connect(&files.local(), &files)?;
-    dcs.release_dead_leader(Version::new(revision)).await.map_err(|error| StartError(chain(&error)))?;
+    if !dcs.release_dead_leader(Version::new(revision)).await.map_err(|error| StartError(chain(&error)))? {
+        return Err(StartError(format!("the leader key was not released: it no longer has the revision {revision}")));
+    }
     Ok(ExitCode::SUCCESS)
 }
 

@@ -1,6 +1,7 @@
 //! The guard: a primary without its agent is stopped before another member can be promoted, unless the agent is back in
 //! time. The `ttl` is shorter than Patroni allows, which is possible because every member is ours.
 
+use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -10,7 +11,7 @@ use serde_json::json;
 use tokio::task::JoinHandle;
 
 use crate::e2e::forecast::Prediction;
-use crate::support::harness::{AgentKind, Cluster, Store, is_running, signal};
+use crate::support::harness::{AgentKind, Cluster, Store, is_running, program_path, signal, stderr};
 use crate::support::wait::Wait;
 
 const OURS: [AgentKind; 2] = [AgentKind::Pgherd; 2];
@@ -275,7 +276,14 @@ async fn guard_releases_the_leader_key_when_agent_and_server_are_gone() {
         cluster.wait_log(leader, "the leader key is released", LONG).await;
         cluster.start(leader);
     }
-    cluster.settled_leader(LONG).await;
+
+    // This is how a guard with an outdated revision releases the key.
+    let leader = &cluster.members[cluster.settled_leader(LONG).await].name;
+    let mut release = Command::new(program_path("pgherd"));
+    release.args(["guard", "--release", "1", "--data-dir", "unused", "--config"]);
+    let output = release.arg(cluster.path(&format!("{leader}.yml"))).output().unwrap();
+    assert!(!output.status.success() && stderr(&output).contains("the leader key was not released"), "{output:?}");
+    assert!(cluster.key_in_etcd("leader").is_some());
 }
 
 #[tokio::test(flavor = "multi_thread")]
