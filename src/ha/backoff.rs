@@ -39,7 +39,7 @@ pub(super) fn recheck(cx: &mut Context<'_>, condition: Condition, target: &str) 
     let backoff = cx.memory.backoffs.entry(condition).or_default();
     let is_expired = now.saturating_sub(backoff.unmet_ms) > two_cycles_ms.max(EXPIRY_MS);
     let has_settled = backoff.has_settled(now);
-    backoff.met_since_ms = None;
+    backoff.met_ms += backoff.met_since_ms.take().map_or(0, |since_ms| now.saturating_sub(since_ms));
     if backoff.target.as_deref() != Some(target) || has_settled || is_expired {
         *backoff = Backoff { target: Some(target.to_owned()), since_ms: now, ..Backoff::default() };
     }

@@ -406,6 +406,9 @@ pub struct Backoff {
     pub unmet_ms: u64,
     /// Since when it has been met, monotonic.
     pub met_since_ms: Option<u64>,
+    /// For how long in all it was met in between, each time too briefly to end the wait; in milliseconds.
+    #[serde(default)]
+    pub met_ms: u64,
 }
 
 /// A WAL receiver when it was first found to receive nothing.

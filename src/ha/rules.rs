@@ -42,7 +42,7 @@ mod rewinding;
 mod start_ended;
 mod starting;
 mod still_needed;
-mod streaming;
+pub(super) mod streaming;
 mod switchover;
 mod task_running;
 mod two_sites;

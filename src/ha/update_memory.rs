@@ -11,7 +11,7 @@ use super::leader_change;
 use super::memory::{BootstrapStage, Condition, DemotionStage, RewindState};
 use super::observation::{EndedTask, TaskOutcome};
 use super::recency;
-use super::rules::{relaying, unfinished, unhealthy_leader};
+use super::rules::{relaying, streaming, unfinished, unhealthy_leader};
 use super::sync;
 
 pub(super) fn update_memory(cx: &mut Context<'_>) {
@@ -158,9 +158,7 @@ fn server(cx: &mut Context<'_>) {
         cx.memory.stream.uses_own_slot = slot == Some(&cx.me().slot_name());
     }
     if instance.is_primary() == Some(true) {
-        // A primary waits for no WAL. If it soon follows the same upstream again, that is a new wait.
-        cx.memory.stream.connecting_since = None;
-        cx.memory.backoffs.remove(&Condition::Stream);
+        streaming::abandon_wait(cx);
         cx.memory.sync.before_election = None;
     } else if instance.is_primary() == Some(false) {
         // What standbys confirmed during an earlier leadership of this member does not count in the next one.

@@ -26,7 +26,7 @@ const RELEASE_RECHECK_MS: u64 = 200;
 pub(super) fn await_stream(cx: &mut Context<'_>, upstream: Option<&Upstream>, change: FollowChange) {
     let Some(monitor) = cx.monitor() else { return };
     let Some((upstream, source)) = upstream.and_then(|upstream| Some((upstream, address(upstream)?))) else {
-        return finish_wait(cx);
+        return abandon_wait(cx);
     };
     check_receiver(cx, upstream);
     release_replay(cx, monitor.is_streaming());
@@ -60,13 +60,18 @@ fn address(upstream: &Upstream) -> Option<String> {
     Some(format!("{}:{port}", upstream.host.as_ref()?))
 }
 
+/// A server without an upstream waits for no WAL. If it soon follows the same upstream again, that is a new wait.
+pub(crate) fn abandon_wait(cx: &mut Context<'_>) {
+    cx.memory.stream.connecting_since = None;
+    cx.memory.backoffs.remove(&Condition::Stream);
+}
+
 /// Ends the wait. A stream that breaks off within a moment does not count.
 fn finish_wait(cx: &mut Context<'_>) {
     backoff::satisfied(cx, Condition::Stream);
     let waited = cx.memory.backoffs.get(&Condition::Stream).filter(|waited| waited.has_settled(cx.now()));
-    let Some(waited_ms) = waited.and_then(|waited| Some(waited.met_since_ms?.saturating_sub(waited.since_ms))) else {
-        return;
-    };
+    let waited_ms = waited.and_then(|it| Some(it.met_since_ms?.saturating_sub(it.since_ms + it.met_ms)));
+    let Some(waited_ms) = waited_ms else { return };
     if cx.memory.stream.connecting_since.take().is_some() {
         cx.info(format!("The wait for WAL is over, it took {} s", waited_ms / 1000));
     }
@@ -74,8 +79,8 @@ fn finish_wait(cx: &mut Context<'_>) {
 
 /// Reports a long wait and repairs its cause: again when the wait has become twice as long, and at least once a minute.
 fn end_long_wait(cx: &mut Context<'_>, upstream: &Upstream, source: &str) {
-    let since_ms = cx.memory.backoffs.get(&Condition::Stream).map_or(cx.now(), |waited| waited.since_ms);
-    let waited_ms = cx.now().saturating_sub(since_ms);
+    let Some(waited) = cx.memory.backoffs.get(&Condition::Stream) else { return };
+    let (waited_ms, has_streamed) = (cx.now().saturating_sub(waited.since_ms + waited.met_ms), waited.met_ms > 0);
     let began_ms = cx.seen.wall_ms.saturating_sub_unsigned(waited_ms);
     let stream = &mut cx.memory.stream;
     if waited_ms < LONG_WAIT_MS {
@@ -90,7 +95,8 @@ fn end_long_wait(cx: &mut Context<'_>, upstream: &Upstream, source: &str) {
         return;
     }
     stream.repaired_wait_ms = waited_ms;
-    let line = format!("No WAL has come from {} ({source}) for {} s", upstream.name(), waited_ms / 1000);
+    let exception = if has_streamed { ", except for moments" } else { "" };
+    let line = format!("No WAL has come from {} ({source}) for {} s{exception}", upstream.name(), waited_ms / 1000);
     cx.step(Step::RepairStream { upstream: upstream.clone(), line });
 }
 

@@ -119,6 +119,34 @@ fn a_long_wait_is_logged_seldom_and_published() {
     assert_eq!(decision.memory.stream.connecting_since, None);
 }
 
+#[test]
+fn a_long_wait_does_not_count_a_short_stream_in_between() {
+    for (streams, warned_at, expected) in [(0..0, 10, "for 10 s"), (1..10, 19, "for 10 s, except for moments")] {
+        let mut scenario = standby(CONNECTING, 1000);
+        let warning = (0..30).find_map(|second| {
+            receive(&mut scenario, if streams.contains(&second) { "streaming" } else { CONNECTING }, PID);
+            let line = |step| if let Step::RepairStream { line, .. } = step { Some((second, line)) } else { None };
+            cycle(&mut scenario, 100_000 + second * 1_000).steps.into_iter().find_map(line)
+        });
+        let (second, line) = warning.unwrap();
+        assert!(second == warned_at && line.ends_with(expected), "{second}: {line}");
+    }
+}
+
+#[test]
+fn a_wait_without_an_upstream_is_not_called_over() {
+    let mut scenario = standby(CONNECTING, 1000);
+    for second in 100..140 {
+        if second == 115 {
+            assert!(scenario.memory.stream.connecting_since.is_some());
+            scenario.seen.view.edit().unwrap().members[0].data.remove("conn_url");
+        }
+        let notes = cycle(&mut scenario, second * 1_000).notes;
+        assert!(notes.iter().all(|note| !note.text.contains("is over")), "{second}: {notes:?}");
+    }
+    assert_eq!(scenario.memory.stream.connecting_since, None);
+}
+
 /// After two switchovers, a member follows the same leader as before. It has not waited for WAL all the time.
 #[test]
 fn a_leadership_ends_the_wait_for_wal() {
