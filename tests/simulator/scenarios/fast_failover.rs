@@ -17,9 +17,13 @@ fn ms(count: u64) -> Duration {
 
 /// A cluster whose leader has witnesses, and that leader.
 async fn witnessed(count: usize, seed: u64, mode: &str) -> (Simulation, usize) {
+    witnessed_with(count, seed, mode, false).await
+}
+
+async fn witnessed_with(count: usize, seed: u64, mode: &str, is_strict: bool) -> (Simulation, usize) {
     let fast = if mode == "off" { "always" } else { "auto" };
     let config = json!({"ttl": 20, "loop_wait": 2, "retry_timeout": 5, "failsafe_mode": true,
-                        "synchronous_mode": mode, "fast_failover": fast});
+                        "synchronous_mode": mode, "synchronous_mode_strict": is_strict, "fast_failover": fast});
     let mut sim = Simulation::healthy(ClusterSetup { config, ..ClusterSetup::plain(count, seed) }).await.unwrap();
     sim.servers.state().slow_promotions_percent = 0;
     sim.run_until("witnesses", ms(10_000), Simulation::is_witnessed).await.unwrap();
@@ -57,11 +61,14 @@ async fn a_lost_or_isolated_leader_is_replaced_within_two_and_a_half_seconds() {
 }
 
 /// The candidate's server has just started, so it has had its `synchronous_standby_names` for less than two seconds.
+/// In strict mode its promotion would wait for them, while no server accepts writes.
 #[tokio::test(start_paused = true)]
 async fn a_switchover_to_a_member_that_has_just_returned_leaves_no_blind_moment() {
-    for (seed, absence) in (0..).zip(["lost replica", "lost leader", "switchover"]) {
-        let (mut sim, first) = witnessed(3, seed, "quorum").await;
-        let candidate = if absence == "lost replica" { (first + 1) % 3 } else { first };
+    let clusters = [(3, "quorum", false), (3, "quorum", true), (2, "on", true)];
+    let cases = clusters.into_iter().flat_map(|it| ["lost replica", "lost leader", "switchover"].map(|by| (it, by)));
+    for (seed, case @ ((count, mode, is_strict), absence)) in (0..).zip(cases) {
+        let (mut sim, first) = witnessed_with(count, seed, mode, is_strict).await;
+        let candidate = if absence == "lost replica" { (first + 1) % count } else { first };
         if absence == "switchover" {
             sim.request_failover(&json!({"leader": sim.name(first)}));
             other_writes(&mut sim, first).await.unwrap();
@@ -73,9 +80,11 @@ async fn a_switchover_to_a_member_that_has_just_returned_leaves_no_blind_moment(
         sim.run_until("return", MINUTE, |sim| sim.is_healthy() && sim.voters().contains(&candidate)).await.unwrap();
         let leader = sim.leader().unwrap();
         sim.request_failover(&json!({"leader": sim.name(leader), "member": sim.name(candidate)}));
-        other_writes(&mut sim, leader).await.unwrap();
+        sim.run_until("the stop", MINUTE, |sim| sim.writable() != Some(leader)).await.unwrap();
+        let outage = other_writes(&mut sim, leader).await.unwrap();
+        assert!(outage < ms(1_000), "{case:?}: {outage:?}\n{}", sim.log_text());
         sim.run_for(ms(500)).await.unwrap();
-        assert!(sim.voters().len() == 2 && sim.is_witnessed(), "{absence}\n{}", sim.log_text());
+        assert!(sim.voters().len() == count - 1 && sim.is_witnessed(), "{case:?}\n{}", sim.log_text());
     }
 }
 
