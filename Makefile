@@ -208,11 +208,13 @@ fuzz: setup-demo
 KINDS ?= plain fleet sites citus
 campaign: $(addprefix campaign-,$(KINDS))
 
-campaign-plain: setup-test
-	$(CARGO) bench --locked --bench campaign
+campaign-%: export PGHERD_TEST_PROGRAMS := $(abspath $(or $(PROGRAMS),target/release))
+
+# With these options, the clients need no other build than the tests.
+campaign-plain: setup-test $(if $(PROGRAMS),,build)
+	$(CARGO) bench --locked --workspace --profile test --bench campaign
 
 campaign-citus: setup-citus
-campaign-fleet campaign-sites campaign-citus: export PGHERD_TEST_PROGRAMS := $(abspath $(or $(PROGRAMS),target/release))
 campaign-fleet campaign-sites campaign-citus: campaign-%: setup-test $(if $(PROGRAMS),,build)
 	$(ALONE) 'test(hosts::campaign::$*)'
 

@@ -62,7 +62,7 @@ impl Hosts {
         // The unprivileged user may have no right to read the checkout.
         let program = dir.join(BIN);
         fs::write(&program, "").unwrap();
-        network::shell(&format!("mount --bind {} {}", env!("CARGO_BIN_EXE_pgherd"), program.display()));
+        network::shell(&format!("mount --bind {} {}", harness::program_path(BIN), program.display()));
         let host = |i: usize| {
             let (name, dir) = (format!("h{i}"), dir.join(format!("h{i}")));
             let disk = dir.join("disk");
@@ -292,7 +292,7 @@ impl Hosts {
 
     /// The changes of the leader that `pgherdctl op list` shows, as in its document. `None`: it has failed.
     pub fn leader_changes(&self) -> Option<Vec<Value>> {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_pgherdctl"));
+        let mut command = Command::new(harness::program_path("pgherdctl"));
         command.arg("-c").arg(self.hosts[0].dir.join("member.yml")).args(["op", "list", "-f", "json"]);
         let output = command.stdin(Stdio::null()).output().unwrap();
         let document: Value = serde_json::from_slice(&output.stdout).ok()?;
