@@ -49,7 +49,9 @@ async fn open_book(dir: &Path) -> (Browser, String) {
 }
 
 async fn search(browser: &Browser, book: &str, words: &str) {
-    browser.send("/url", json!({"url": format!("{book}index.html?search={}", words.replace(' ', "+"))})).await;
+    browser.send("/url", json!({"url": format!("{book}index.html")})).await;
+    browser.value(&format!("document.querySelector('#mdbook-searchbar').value = {}", json!(words))).await;
+    browser.value("document.querySelector('#mdbook-search-toggle').click()").await;
     browser.wait_for(&format!(" for '{words}'")).await;
 }
 
@@ -65,7 +67,7 @@ async fn a_search_in_a_browser_finds_the_runbook() {
 }
 
 /// What users of other tools search for, and the page with the answer.
-const SEARCHES: [(&str, &str); 8] = [
+const SEARCHES: [(&str, &str); 10] = [
     ("split brain scenario", "concepts"),
     ("add new node", "questions"),
     ("change pg_hba.conf", "questions"),
@@ -74,6 +76,8 @@ const SEARCHES: [(&str, &str); 8] = [
     ("backup", "backups"),
     ("Grafana", "monitoring"),
     ("disaster recovery", "questions"),
+    ("Patroni slave lags", "runbooks/replica-behind"),
+    ("back to Patroni", "migration"),
 ];
 
 #[tokio::test]
