@@ -513,6 +513,10 @@ impl Postgres for SimPostgres {
         }
         let read = |source: &Server| (source.in_recovery, Timeline(source.timeline()), source.history_lines());
         let Some((in_recovery, timeline, history)) = self.read_source(leader, read) else {
+            let timeout = self.servers.state().connect_timeout;
+            if !timeout.is_zero() {
+                tokio::time::sleep(timeout).await;
+            }
             return Divergence::Unknown("the leader is not reachable".into());
         };
         if in_recovery {

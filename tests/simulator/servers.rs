@@ -170,6 +170,8 @@ pub(crate) struct SimState {
     pub(crate) failing_pre_promotes: Vec<u64>,
     /// Percentage of promotions that take some seconds.
     pub(crate) slow_promotions_percent: u64,
+    /// How long a comparison of timelines waits for a host that is cut off.
+    pub(crate) connect_timeout: Duration,
     /// How long the checkpoint after a promotion keeps the checkpointer busy.
     pub(crate) checkpoint_time: Duration,
     /// Clients write nothing.
@@ -263,6 +265,7 @@ impl Servers {
                 last_handover: None,
                 failing_pre_promotes: vec![0; n],
                 slow_promotions_percent: 5,
+                connect_timeout: Duration::ZERO,
                 checkpoint_time: Duration::ZERO,
                 are_clients_idle: false,
                 tags,

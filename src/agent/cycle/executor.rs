@@ -265,7 +265,7 @@ impl Executor {
     }
 
     async fn check_source(&self, upstream: &Upstream) -> Result<(), String> {
-        self.ports.postgres.check_source(upstream).await.map_err(|error| chain(&error))
+        self.unless_given_up(upstream, self.ports.postgres.check_source(upstream)).await?.map_err(|error| chain(&error))
     }
 
     /// Begins the same shutdown as SIGTERM.
@@ -298,8 +298,11 @@ impl Executor {
     }
 
     async fn check_divergence(&self, leader: &Upstream) -> Divergence {
-        let divergence = timeout(INLINE_LIMIT, self.ports.postgres.check_divergence(leader)).await;
-        divergence.unwrap_or_else(|_| Divergence::Unknown(format!("no answer within {INLINE_LIMIT:?}")))
+        let check = self.unless_given_up(leader, self.ports.postgres.check_divergence(leader));
+        let divergence = timeout(INLINE_LIMIT, check).await;
+        divergence
+            .unwrap_or_else(|_| Err(format!("no answer within {INLINE_LIMIT:?}")))
+            .unwrap_or_else(Divergence::Unknown)
     }
 
     /// The acceptances count from the time before the first request is sent.

@@ -124,6 +124,8 @@ pub struct Witnesses {
     shared: Arc<SharedState>,
     began: Instant,
     changed: Notify,
+    /// Wakes all who wait when this member gives up a leader.
+    given_up: Notify,
     state: Mutex<State>,
 }
 
@@ -158,7 +160,17 @@ impl Witnesses {
             report: None,
             served_ms: None,
         };
-        Self { me, host, dcs, helpers, shared, began: Instant::now(), changed: Notify::new(), state: Mutex::new(state) }
+        Self {
+            me,
+            host,
+            dcs,
+            helpers,
+            shared,
+            began: Instant::now(),
+            changed: Notify::new(),
+            given_up: Notify::new(),
+            state: Mutex::new(state),
+        }
     }
 
     fn now_ms(&self) -> u64 {
@@ -221,6 +233,7 @@ impl Witnesses {
         let fence = state.witness.fence().cloned();
         if let Some(epoch) = fence.as_ref().filter(|_| fence != was_fenced) {
             warn!("no witness hears the leader {}: this member gives it up", epoch.leader);
+            self.given_up.notify_waiters();
             self.shared.wake_loop();
         }
         if fence != state.stored.0 && !std::mem::replace(&mut state.stored.1, true) {
@@ -403,6 +416,17 @@ impl Witnesses {
     /// The epoch whose leader this member must not follow.
     pub(crate) fn fence(&self) -> Option<Epoch> {
         self.state.lock().witness.fence().cloned()
+    }
+
+    /// Returns when this member has given up this leader.
+    pub(crate) async fn until_given_up(&self, leader: &MemberName) {
+        loop {
+            let given_up = self.given_up.notified();
+            if self.fence().is_some_and(|epoch| epoch.leader == *leader) {
+                return;
+            }
+            given_up.await;
+        }
     }
 
     /// Whether a promise waits until the server has no upstream.

@@ -6,7 +6,7 @@ use crate::election::{action_name, failover_possible, named_neighbour};
 use crate::memory::DemoteMode;
 use crate::reason::Reason;
 use crate::requests::{Due, due};
-use pgherd_cluster::{ClusterView, FailoverKey, Timeline};
+use pgherd_cluster::{ClusterView, FailoverKey, MemberName, MemberReport, Timeline};
 
 use super::switchover::{CandidateLag, candidate_lag};
 
@@ -87,9 +87,11 @@ fn awaits_smaller_quorum(cx: &Context<'_>, request: &FailoverKey) -> bool {
     request.is_switchover() && is_writing && cx.verdicts.iter().any(|verdict| verdict.rejection.is_none())
 }
 
-/// Whether the candidate is about to join the quorum, from which its machine has kept it.
+/// Whether the candidate is about to join the quorum: its machine has kept it out, or it has only just returned.
 fn awaits_vote(cx: &mut Context<'_>, view: &ClusterView, request: &FailoverKey) -> bool {
-    if named_neighbour(cx).is_none_or(|name| view.sync.is_voter(&name)) {
+    let is_warming = |name: &MemberName| view.member(name).is_some_and(|it| MemberReport::of(&it.data).is_warming);
+    let named = request.candidate.clone().filter(|_| request.is_switchover() && cx.is_quorum_active());
+    if named_neighbour(cx).or(named.filter(is_warming)).is_none_or(|name| view.sync.is_voter(&name)) {
         return false;
     }
     let (now, wait) = (cx.now(), &mut cx.memory.switchover.vote_wait);

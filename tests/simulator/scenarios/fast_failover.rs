@@ -88,6 +88,41 @@ async fn a_switchover_to_a_member_that_has_just_returned_leaves_no_blind_moment(
     }
 }
 
+/// The former leader is a witness, too. It compares its timeline with that of the lost host, which does not answer.
+#[tokio::test(start_paused = true)]
+async fn a_leader_that_is_lost_just_after_a_switchover_is_replaced_as_fast() {
+    for seed in 0..12 {
+        let (mut sim, first) = witnessed(3, seed, "quorum").await;
+        sim.servers.state().connect_timeout = ms(3_000);
+        sim.request_failover(&json!({"leader": sim.name(first)}));
+        other_writes(&mut sim, first).await.unwrap();
+        sim.run_until("witnesses", ms(1_000), Simulation::is_witnessed).await.unwrap();
+        sim.run_for(ms(seed * 50)).await.unwrap();
+        let leader = sim.leader().unwrap();
+        sim.isolate(leader, true);
+        sim.members[leader].power_off();
+        let took = other_writes(&mut sim, leader).await.unwrap();
+        assert!(took < ms(2_500), "{seed}: {took:?}\n{}", sim.log_text());
+    }
+}
+
+/// The member streams, and the leader is about to add it to `/sync`.
+#[tokio::test(start_paused = true)]
+async fn a_switchover_waits_for_a_candidate_that_is_about_to_vote() {
+    for seed in 0..4 {
+        let (mut sim, leader) = witnessed(3, seed, "quorum").await;
+        let candidate = (leader + 1) % 3;
+        sim.members[candidate].power_off();
+        sim.run_for(MINUTE).await.unwrap();
+        sim.ensure_agent(candidate);
+        sim.run_until("return", MINUTE, |sim| sim.servers.state().servers[candidate].is_up()).await.unwrap();
+        sim.run_for(ms(100)).await.unwrap();
+        assert!(!sim.voters().contains(&candidate), "{seed}");
+        sim.request_failover(&json!({"leader": sim.name(leader), "member": sim.name(candidate)}));
+        sim.run_until("the switchover", ms(10_000), |sim| sim.writable() == Some(candidate)).await.unwrap();
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_leader_that_can_only_send_is_replaced_before_its_lease_ends() {
     let (mut sim, leader) = witnessed(3, 1, "quorum").await;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
-use pgherd_cluster::{Cause, FollowChange};
+use pgherd_cluster::{Cause, FollowChange, Upstream};
 use pgherd_ha::witness::Epoch;
 use pgherd_ha::{Observation, Task};
 use pgherd_io::spawn;
@@ -22,6 +22,23 @@ impl Executor {
     /// The epoch whose leader this member must not follow.
     pub(crate) fn fence(&self) -> Option<Epoch> {
         self.witnesses.as_ref()?.fence()
+    }
+
+    /// Waits for a request to another member's server, unless this member gives up that server as its leader. The
+    /// request would wait seconds for a lost host, and the election waits for this loop. The error is the reason.
+    pub(super) async fn unless_given_up<T>(
+        &self,
+        asked: &Upstream,
+        request: impl Future<Output = T>,
+    ) -> Result<T, String> {
+        let Some((witnesses, name)) = self.witnesses.as_ref().zip(asked.member.as_ref()) else {
+            return Ok(request.await);
+        };
+        tokio::select! {
+            biased;
+            () = witnesses.until_given_up(name) => Err(format!("no witness hears {name}")),
+            answer = request => Ok(answer),
+        }
     }
 
     /// See [`crate::Witnesses::kill_deposed`].
