@@ -117,7 +117,9 @@ impl Condition {
                     let rows = replicas().filter(|row| row.state != "streaming" && !(has_prompt && row.awaits_delay()));
                     rows.filter(|row| row.is_replication_unknown == is_unknown).map(|row| row.name.as_str()).collect()
                 };
-                listed(idle(false), "not streaming").or_else(|| listed(idle(true), "not known whether they stream"))
+                listed(idle(false), "not streaming")
+                    .or_else(|| listed(idle(true), "not known whether they stream"))
+                    .or_else(|| lost_upstream(view, &selected))
             }
             Self::Role(role) => {
                 let has = |row: &&&Row| row.role == *role || (*role == ShownRole::Replica && !row.role.is_leader());
@@ -167,6 +169,13 @@ impl Condition {
 /// Whether `healthy` waits for the end of this fault. Others, such as the rebuild of indexes, can take hours.
 fn is_awaited(kind: &Kind) -> bool {
     kind.impact == Impact::Outage || kind.holds_up.is_some() || matches!(kind.topic, "members" | "dcs")
+}
+
+/// That the leader, or the upstream of one of these members, does not answer. A replica notices only after seconds that
+/// the host of its upstream is lost.
+fn lost_upstream(view: &MembersView, selected: &[&Row]) -> Option<String> {
+    let feeds = |row: &Row| row.role.is_leader() || selected.iter().any(|it| it.real_upstream() == Some(&row.name));
+    view.rows().find(|row| row.state == NO_ANSWER && feeds(row)).map(|row| in_state(&row.name, &row.state))
 }
 
 /// Until a standby leader streams, the address of its source may be wrong, and its members may have commits that a

@@ -7,8 +7,8 @@ use tokio::time::Instant;
 use super::cluster_session::ClusterSession;
 use super::waiter::Look;
 use crate::CtlError;
-use crate::gather::survey;
-use pgherd_answers::view::{ClusterProgress, ClusterTiming, pause};
+use crate::gather::{silent, survey};
+use pgherd_answers::view::{ClusterProgress, ClusterTiming, NO_ANSWER, members, pause};
 use pgherd_cluster::{ClusterView, LeaderChange, Operation, Timeline};
 
 /// How long a new leader may take to record the change after the cluster is whole.
@@ -28,6 +28,7 @@ pub(crate) struct Follower {
     limit: Duration,
     /// How long to wait for members that lag after the change. A member publishes its position once per cycle.
     lag_limit: Duration,
+    had_leader: bool,
     has_seen_ready_leader: bool,
     /// The cluster at the end of [`Self::until_whole`].
     last_view: Option<ClusterView>,
@@ -45,6 +46,7 @@ impl Follower {
             // A member may have to wait for the next cycle of another one, twice.
             limit: Duration::from_secs(20) + timing.loop_wait * 2,
             lag_limit: timing.loop_wait + RECORD_LIMIT,
+            had_leader: view.leader_name().is_some(),
             has_seen_ready_leader: false,
             last_view: None,
         }
@@ -89,9 +91,17 @@ impl Follower {
     ///
     /// # Errors
     ///
-    /// The output cannot be written. An error of the DCS is only a warning.
+    /// The cluster has lost its leader by then, or the output cannot be written. An error of the DCS is only a warning.
     pub(crate) async fn until_whole(&mut self, session: &ClusterSession<'_>) -> Result<(), CtlError> {
-        self.wait(session).await.or_else(|error| session.warn(&format!("{error}; the cluster cannot be followed")))
+        match self.wait(session).await {
+            // With `--wait`, the cluster has more time.
+            Ok(false) if self.had_leader && !session.has_wait_option() => {
+                let error = CtlError::new(format!("cluster {} has lost its leader during the change", session.cluster));
+                Err(error.next(format!("pgherdctl explain {}", session.cluster)))
+            }
+            Ok(_) => Ok(()),
+            Err(error) => session.warn(&format!("{error}; the cluster cannot be followed")),
+        }
     }
 
     /// Whether [`Self::until_whole`] has seen a leader whose promotion is complete.
@@ -105,7 +115,8 @@ impl Follower {
         Some((view.leader_name()?.as_str(), view))
     }
 
-    async fn wait(&mut self, session: &ClusterSession<'_>) -> Result<(), CtlError> {
+    /// Returns whether the cluster has a leader at the end.
+    async fn wait(&mut self, session: &ClusterSession<'_>) -> Result<bool, CtlError> {
         let _progress = session.progress("waiting until the cluster is whole again");
         let (limit, began, mut whole_since, mut silent) = (self.limit, Instant::now(), None, None);
         let look = async || {
@@ -134,17 +145,19 @@ impl Follower {
         if !session.has_wait_option() {
             session.show_members(&view)?;
         }
+        let is_leader_lost = !missing.is_empty() && is_leader_silent(session, &view).await;
+        let has_leader = view.leader_name().is_some() && !is_leader_lost;
         self.last_view = Some(view);
         if let Some((pause_ms, text)) = change.and_then(|change| change.pause_ms.zip(change.pause_text(pause))) {
             session.report_pause(pause_ms);
             session.result(&format!("No server accepted writes for {text}"))?;
         }
         missing.extend(silent.into_iter().flatten().map(|name| format!("{name} does not answer")));
-        if missing.is_empty() {
-            return Ok(());
+        if !missing.is_empty() {
+            let follow = session.operation_id().map(|id| format!("; `op attach {id}` follows it")).unwrap_or_default();
+            session.warn(&format!("the cluster is not whole again yet: {}{follow}", missing.join("; ")))?;
         }
-        let follow = session.operation_id().map(|id| format!("; `op attach {id}` follows it")).unwrap_or_default();
-        session.warn(&format!("the cluster is not whole again yet: {}{follow}", missing.join("; ")))
+        Ok(has_leader)
     }
 
     fn has_new_timeline(&self, view: &ClusterView) -> bool {
@@ -175,4 +188,11 @@ async fn silent_members(
     let silent = Vec::from_iter(replies.filter(|reply| reply.status.is_err()).map(|reply| reply.member));
     let has_leader = view.leader_name().is_some_and(|leader| !silent.contains(&leader.to_string()));
     Ok(if has_leader { silent } else { Vec::new() })
+}
+
+/// Whether the leader's agent does not answer, although that of another member does.
+async fn is_leader_silent(session: &ClusterSession<'_>, view: &ClusterView) -> bool {
+    let mut shown = members(session.cluster, session.groups(), view, false);
+    silent::mark(session.context(), std::slice::from_mut(&mut shown)).await;
+    shown.rows().any(|row| row.state == NO_ANSWER && view.has_lock(&row.name))
 }
