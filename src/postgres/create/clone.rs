@@ -120,9 +120,9 @@ async fn try_methods(installation: &Installation, plan: &ClonePlan, cancel: &Can
                 basebackup(installation, &source, &secrets, linked_wal.as_deref(), cancel).await
             }
             None if method == BACKUP_METHOD && installation.config().backup.is_some() => {
-                backup_engine::restore_standby(installation, plan.source.as_ref(), cancel).await.inspect_err(|error| {
-                    tracing::warn!("the replica is not made from a backup: {error}");
-                })
+                backup_engine::restore_standby(installation, plan.source.as_ref(), cancel)
+                    .await
+                    .inspect_err(log_unused_backup)
             }
             section => custom(installation, method, section.as_ref(), &connstring, &secrets, cancel).await,
         };
@@ -147,6 +147,15 @@ async fn try_methods(installation: &Installation, plan: &ClonePlan, cancel: &Can
         run_on_data_dir(installation, unfinished::remove_marker).await?;
     }
     Err(last)
+}
+
+/// A cluster without a suitable backup, such as a new one, has no fault.
+fn log_unused_backup(error: &PgError) {
+    if matches!(error, PgError::Refused(_)) {
+        tracing::info!("the replica is not made from a backup: {error}");
+    } else {
+        tracing::warn!("the replica is not made from a backup: {error}");
+    }
 }
 
 /// Records that `method` has filled the data directory.
