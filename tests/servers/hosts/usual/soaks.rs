@@ -25,7 +25,7 @@ const LOAD: &str = "-c 4 -R 100";
 
 /// What must level off, each with the growth that does not count: an amount, and a percentage. Sizes are in KiB.
 const AMOUNTS: [(&str, u64, u64); 6] = [
-    // An agent has several copies of the key `history`, which grows with each change of the leader.
+    // With each change of the leader, the allocator keeps a little more freed memory.
     ("memory of an agent", 1_024, 0),
     ("descriptors of an agent", 4, 0),
     ("documents in the DCS", 16, 20),
