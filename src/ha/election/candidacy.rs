@@ -236,6 +236,8 @@ fn why_not_awaited(
         true => Some("not a synchronous standby"),
         // This candidate does not race.
         false if is_outside_topology(cx, candidate) => Some("not in the last leader's failsafe topology"),
+        // It has taken over since the key was read, and a primary reports no position.
+        false if matches!(answer, Some(PeerAnswer::Answered { in_recovery: false, .. })) => limitation(answer),
         // Members that are ahead do not vote for this candidate.
         false if is_bound_by_quorum(cx, request) && is_behind(cx, answer) => Some("behind this node"),
         // A candidate whose new agent finds more WAL here does not race (`ha::recency`).

@@ -293,6 +293,30 @@ fn named_candidate_that_lacks_the_end_does_not_race_for_one_ttl() {
     assert!(late.steps.contains(&Step::AcquireLeader), "the one that has everything may be gone");
 }
 
+/// A member reads the free key, and asks the candidate after its promotion. A primary reports no received position.
+#[test]
+fn a_candidate_that_has_taken_over_already_is_no_reason_for_a_warning() {
+    use pgherd_config::SynchronousMode::{Off, Priority, Quorum};
+    for (mode, me) in [Off, Priority, Quorum].into_iter().flat_map(|mode| [(mode, "a"), (mode, "c")]) {
+        let (voters, quorum) = (vec!["b".into(), "c".into()], u32::from(mode == Quorum));
+        let sync = SyncState { leader: Some("a".into()), voters, quorum, version: None };
+        let view = cluster().unlocked().failover(Some("a"), Some("b")).with(|view| {
+            (view.sync, view.status.optime) = (if mode == Off { SyncState::default() } else { sync }, Some(Lsn(900)));
+        });
+        let mut it = scenario(me, view.build()).running(false);
+        it.seen.settings.synchronous_mode = mode;
+        let mut primary = answer(0);
+        if let PeerAnswer::Answered { in_recovery, timeline, .. } = &mut primary {
+            (*in_recovery, *timeline) = (false, Some(Timeline(2)));
+        }
+        level_peers(&mut it.seen.done);
+        it.seen.done.peers.as_mut().unwrap().insert("b".into(), primary);
+        let decision = it.decide();
+        assert!(!decision.steps.contains(&Step::AcquireLeader), "{mode:?}, {me}");
+        assert!(has_note(&decision, "switchover: to b, i am"), "{mode:?}, {me}: {:?}", decision.notes);
+    }
+}
+
 /// The candidate may refuse to lead, because another member has more WAL.
 #[test]
 fn a_candidate_that_is_behind_is_awaited_for_one_ttl() {
