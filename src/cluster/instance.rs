@@ -230,6 +230,10 @@ pub struct Monitor {
     /// `false` while it is empty.
     #[serde(default)]
     pub is_checkpointer_busy: bool,
+    /// Before these positions were read, every process that decides about commits was seen to use this
+    /// `synchronous_standby_names`. `false`: that is not known, or the setting is empty.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub are_names_in_force: bool,
     /// Some of the commits that wait for standbys, each as a text that stays the same while it waits.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub waiting_commits: Vec<String>,

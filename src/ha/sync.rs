@@ -12,7 +12,7 @@ use super::context::{Context, Flow, PASS, RuleResult};
 use super::decision::Step;
 use super::departure;
 use super::memory::{Condition, Memory};
-use candidates::{await_lag, await_senders, choose, mark_ready, position};
+use candidates::{Candidate, await_lag, await_senders, choose, mark_ready, position};
 pub(super) use promotion::{awaits_own_names, before_promotion, observe_names, prepare_standby_names, restore_sync};
 pub use watch::{CommitWatch, Look};
 
@@ -24,11 +24,13 @@ mod promotion;
 mod watch;
 
 /// How long a new `synchronous_standby_names` is given to reach every process of the server before `/sync` relies on
-/// it. The processes reload their configuration one after the other, and `pg_stat_replication` shows a standby as
-/// synchronous according to the settings of the session that reads it. Until the checkpointer and the WAL senders have
-/// reloaded, a commit may be acknowledged by the old setting. When the setting was empty, the checkpointer may take
-/// much longer, see [`Monitor::is_checkpointer_busy`](pgherd_cluster::Monitor::is_checkpointer_busy).
+/// it, unless the agent [sees that earlier](pgherd_cluster::Monitor::are_names_in_force). Until the checkpointer and
+/// the WAL senders have reloaded, a commit may be acknowledged by the old setting. When the setting was empty, the
+/// checkpointer may take much longer, see [`pgherd_cluster::Monitor::is_checkpointer_busy`].
 const SETTLE_MS: u64 = 2_000;
+
+/// The shortest time between two looks at a server that has a new `synchronous_standby_names`.
+const LOOK_MS: u64 = 20;
 
 /// How long a disconnected standby stays synchronous before commits no longer wait for it.
 const MISSING_MS: u64 = 1_000;
@@ -147,23 +149,30 @@ fn adjust(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
         return PASS;
     }
     let may_be_off = cx.memory.sync.was_off && monitor.is_checkpointer_busy;
-    if !cx.memory.sync.is_settled && reload_remaining_ms(cx) == 0 && !may_be_off {
+    let is_reloaded = monitor.are_names_in_force || (reload_remaining_ms(cx) == 0 && !may_be_off);
+    if !cx.memory.sync.is_settled && is_reloaded {
         // Until now commits may have been acknowledged by the old setting: only standbys that have received everything
         // up to here are confirmed.
         cx.memory.sync.is_settled = true;
         cx.memory.sync.confirmed_from = monitor.flush_lsn;
     }
-    if let Some(wait_ms) = disconnect_grace_ms(cx, &present) {
-        cx.wake_within(wait_ms);
-        return PASS;
-    }
     let candidates = candidates::candidates(cx, &present);
-    mark_ready(cx, &candidates, &present, is_quorum);
     await_senders(cx, candidates.len(), is_quorum);
+    let grace_ms = disconnect_grace_ms(cx, &present);
+    if let Some(wait_ms) = grace_ms {
+        cx.wake_within(wait_ms);
+        if !has_stand_in(cx, &candidates, &present) {
+            return PASS;
+        }
+    }
+    mark_ready(cx, &candidates, &present, is_quorum);
     await_lag(cx, &candidates);
     let active = choose(cx, &candidates, is_quorum);
     if is_quorum {
-        by_quorum::by_quorum(cx, view, &active, &present)
+        // A quorum can grow first, so that it is never empty. A list by priority has to be replaced.
+        let mut names: Names = active.iter().map(|candidate| candidate.name.to_lowercase()).collect();
+        names.extend(present.names.iter().filter(|_| grace_ms.is_some()).cloned());
+        by_quorum::by_quorum(cx, view, names, &present)
     } else {
         by_priority::by_priority(cx, view, &active, &present)
     }
@@ -193,13 +202,21 @@ fn disconnect_grace_ms(cx: &mut Context<'_>, present: &StandbyNames) -> Option<u
     Some((since + MISSING_MS).saturating_sub(cx.now())).filter(|left| *left > 0)
 }
 
+/// Whether a standby streams, while commits wait only for others that have confirmed nothing here, such as the former
+/// leader. These have not disconnected, so their absence is no sign that the local server fails.
+fn has_stand_in(cx: &Context<'_>, candidates: &[Candidate], present: &StandbyNames) -> bool {
+    let is_named = |candidate: &Candidate| present.names.contains(&candidate.name.to_lowercase());
+    cx.memory.sync.ready.is_empty() && !candidates.is_empty() && !candidates.iter().any(is_named)
+}
+
 /// Whether a new primary must not order its first checkpoint yet. The checkpoint may take minutes, and if it began
 /// before the standbys connect, commits would not wait for them until its end.
 pub(super) fn postpones_checkpoint(cx: &mut Context<'_>) -> bool {
     let (Some(monitor), Some(writable_ms)) = (cx.monitor(), cx.instance().writable_ms) else { return false };
     let left = POSTPONED_MS.saturating_sub(writable_ms);
-    let is_in_force = cx.memory.sync.is_settled && !monitor.synchronous_standby_names.is_empty();
-    let postpones = cx.is_sync_mode() && !is_in_force && left > 0;
+    // The names are removed again if their standbys do not connect.
+    let do_names_stay = reload_remaining_ms(cx) == 0 && !monitor.synchronous_standby_names.is_empty();
+    let postpones = cx.is_sync_mode() && !(cx.memory.sync.is_settled && do_names_stay) && left > 0;
     if postpones {
         cx.wake_within(left);
     }
@@ -210,8 +227,13 @@ pub(super) fn postpones_checkpoint(cx: &mut Context<'_>) -> bool {
 fn await_confirmed(cx: &mut Context<'_>, of: &str) {
     match reload_remaining_ms(cx) {
         0 => backoff::recheck(cx, Condition::Confirmation, of),
-        left => cx.wake_within(left),
+        left => look_again(cx, left),
     }
+}
+
+/// Polls a server whose new names count as settled in `left_ms`, after half of the time that has passed.
+fn look_again(cx: &mut Context<'_>, left_ms: u64) {
+    cx.wake_within((SETTLE_MS.saturating_sub(left_ms) / 2).max(LOOK_MS).min(left_ms));
 }
 
 /// Milliseconds until all processes of the server are expected to use the current `synchronous_standby_names`.

@@ -21,6 +21,7 @@ mod hot_pages;
 mod last_words;
 mod log_tail;
 mod logical_check;
+mod names_in_force;
 mod new_connections;
 mod probe;
 mod promote;

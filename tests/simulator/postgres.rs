@@ -25,6 +25,9 @@ use crate::sabotage::Sabotage;
 use crate::server::{Phase, Server, SyncNames};
 use crate::servers::{Servers, SimState};
 
+/// A server whose reload takes this long is so busy that the agent never sees its processes rest.
+const UNSEEN_RELOAD: Duration = Duration::from_millis(1_400);
+
 pub(crate) const SYSTEM_ID: &str = "7710267184385916675";
 
 /// The system identifier after an upgrade to another major version.
@@ -439,7 +442,9 @@ impl Postgres for SimPostgres {
     }
 
     async fn set_synchronous_standby_names(&self, value: Option<&str>) -> Result<(), PgError> {
-        let settles = Instant::now() + self.random_duration(0, 1_800);
+        let longest_ms = self.servers.state().longest_reload_ms;
+        let reload = self.random_duration(0, longest_ms);
+        let settles = Instant::now() + reload;
         let text = value.unwrap_or_default().to_owned();
         self.with_server(|server| {
             if server.sync_names.text != text {
@@ -449,7 +454,9 @@ impl Postgres for SimPostgres {
                 let settles = reloads.map_or(settles, |reloads| reloads.max(settles));
                 // A server that accepts no writes has no processes that could still use the previous value.
                 let previous = server.is_writable().then_some((previous, settles));
-                server.sync_names = SyncNames { text, current, previous };
+                let is_seen = !text.is_empty() && reload < UNSEEN_RELOAD;
+                let seen_from = is_seen.then(|| server.checkpoint_until.map_or(settles, |until| until.max(settles)));
+                server.sync_names = SyncNames { text, current, previous, seen_from };
             }
         });
         Ok(())

@@ -80,6 +80,7 @@ impl SimPostgres {
             synchronous_standby_names: server.sync_names.text.clone(),
             is_checkpointer_busy: !server.sync_names.text.is_empty()
                 && server.checkpoint_until.is_some_and(|until| Instant::now() < until),
+            are_names_in_force: server.sync_names.seen_from.is_some_and(|from| Instant::now() >= from),
             synchronous_commit: state.standbys.level.of_server().into(),
             waiting_commits: waiting.take(8).map(|commit| commit.row.to_string()).collect(),
             apply_delay_ms: is_delayed.then_some(3_600_000),

@@ -77,6 +77,8 @@ pub(crate) struct SyncNames {
     pub(crate) text: String,
     pub(crate) current: StandbyNames,
     pub(crate) previous: Option<(StandbyNames, Instant)>,
+    /// From when the agent sees that all processes use the current value; `None`: never.
+    pub(crate) seen_from: Option<Instant>,
 }
 
 /// One member's data directory and server.

@@ -174,6 +174,8 @@ pub(crate) struct SimState {
     pub(crate) connect_timeout: Duration,
     /// How long the checkpoint after a promotion keeps the checkpointer busy.
     pub(crate) checkpoint_time: Duration,
+    /// The longest time until all processes of a server use a new `synchronous_standby_names`.
+    pub(crate) longest_reload_ms: u64,
     /// Clients write nothing.
     pub(crate) are_clients_idle: bool,
     /// The current tags of the members, and since when the tag `nofailover` has been set.
@@ -267,6 +269,7 @@ impl Servers {
                 slow_promotions_percent: 5,
                 connect_timeout: Duration::ZERO,
                 checkpoint_time: Duration::ZERO,
+                longest_reload_ms: 1_800,
                 are_clients_idle: false,
                 tags,
                 barred_since,

@@ -9,20 +9,13 @@ use crate::memory::Condition;
 use crate::quorum::{self, QuorumState, Transition};
 use pgherd_cluster::{ClusterView, MemberName, Names, StandbyNames, SyncState};
 
-use super::candidates::Candidate;
 use super::{await_confirmed, block_commits, list, set_names, write};
 
-/// Updates `/sync` and `synchronous_standby_names` in quorum mode.
-pub(super) fn by_quorum(
-    cx: &mut Context<'_>,
-    view: &ClusterView,
-    active: &[&Candidate],
-    present: &StandbyNames,
-) -> RuleResult {
+/// Updates `/sync` and `synchronous_standby_names` in quorum mode. `names`: the standbys to use, in lower case.
+pub(super) fn by_quorum(cx: &mut Context<'_>, view: &ClusterView, names: Names, present: &StandbyNames) -> RuleResult {
     let me = cx.me().to_lowercase();
     let voters: Names = view.sync.voters.iter().map(|name| name.to_lowercase()).collect();
     let leader = view.sync.leader.as_ref().map(|name| name.to_lowercase()).unwrap_or_default();
-    let names: Names = active.iter().map(|candidate| candidate.name.to_lowercase()).collect();
     if cx.settings().synchronous_mode_strict && names.is_empty() && leader == me {
         return block_commits(cx, voters, view.sync.quorum as usize, present, true);
     }

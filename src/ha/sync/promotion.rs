@@ -8,7 +8,7 @@ use crate::observation::Observation;
 use crate::reason::Line;
 use pgherd_cluster::{ClusterView, MemberName, Names, StandbyNames, SyncState};
 
-use super::{SETTLE_MS, bar_other_members, write};
+use super::{SETTLE_MS, bar_other_members, look_again, write};
 
 /// How often it is checked then.
 const RECHECK_MS: u64 = 200;
@@ -132,9 +132,9 @@ pub(crate) fn observe_names(cx: &mut Context<'_>) {
     }
     let now = cx.now();
     let settled = cx.memory.sync.names_set_ms.get_or_insert(now).saturating_add(SETTLE_MS);
-    cx.memory.sync.is_in_force |= !monitor.is_checkpointer_busy && now >= settled;
-    if monitor.in_recovery && now < settled {
-        cx.wake_within(settled - now);
+    cx.memory.sync.is_in_force |= monitor.are_names_in_force || (!monitor.is_checkpointer_busy && now >= settled);
+    if monitor.in_recovery && !cx.memory.sync.is_in_force && now < settled {
+        look_again(cx, settled - now);
     }
 }
 
@@ -147,7 +147,7 @@ pub(crate) fn awaits_own_names(seen: &Observation, memory: &Memory) -> bool {
     let keeps_voters = settings.is_quorum() || (settings.is_synchronous() && settings.synchronous_mode_strict);
     let will_vote = settings.is_quorum() && !tags.nosync() && tags.replicatefrom().is_none();
     let is_standby = seen.instance.is_primary() == Some(false);
-    keeps_voters && is_standby && (will_vote || sync.is_voter(&seen.node.name)) && !memory.sync.is_in_force
+    keeps_voters && is_standby && if sync.is_voter(&seen.node.name) { !memory.sync.is_in_force } else { will_vote }
 }
 
 /// Notes an unreachable DCS, and forgets what only holds on a primary in a synchronous mode.

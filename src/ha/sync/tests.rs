@@ -44,6 +44,8 @@ struct SyncModel {
     names: [String; 4],
     /// Old settings of the primary that some of its processes may still use, and until when.
     fading: Vec<(String, u64)>,
+    /// The agent has seen that all processes of the primary use its current setting.
+    is_seen_in_force: bool,
     /// Until then the primary's checkpointer writes a checkpoint and does not reload its settings.
     checkpoint_until: u64,
     /// The flushed position of each server, on the current primary's timeline.
@@ -76,6 +78,7 @@ impl SyncModel {
             memory,
             names,
             fading: Vec::new(),
+            is_seen_in_force: false,
             checkpoint_until: 0,
             flushed: [1000; 4],
             streams: [false, true, true, true],
@@ -127,6 +130,7 @@ impl SyncModel {
         monitor.synchronous_standby_names = self.names[self.primary].clone();
         if is_primary {
             monitor.senders = self.senders();
+            monitor.are_names_in_force = self.is_seen_in_force;
             monitor.is_checkpointer_busy =
                 self.now <= self.checkpoint_until && !monitor.synchronous_standby_names.is_empty();
         }
@@ -167,6 +171,7 @@ impl SyncModel {
             Step::DeleteSync(_) => self.view.sync = SyncState::default(),
             Step::SetSyncNames(text) => {
                 let before = std::mem::replace(&mut self.names[self.primary], text.clone().unwrap_or_default());
+                self.is_seen_in_force = false;
                 let was_off = StandbyNames::parse(&before) == StandbyNames::default();
                 let until = self.now + SETTLE_MS - 1;
                 self.fading.push((before, if was_off { until.max(self.checkpoint_until) } else { until }));
@@ -241,7 +246,7 @@ impl SyncModel {
         self.view =
             ClusterBuilder::new(&NAMES).leader(NAMES[winner]).with(|view| view.sync = self.view.sync.clone()).build();
         self.memory = restarted();
-        self.fading.clear();
+        (self.fading, self.is_seen_in_force) = (Vec::new(), false);
         // A new primary writes a checkpoint.
         self.checkpoint_until = self.now + 5_000;
         // Its processes may not have read yet that commits must wait for standbys, and its checkpointer may be busy.
@@ -311,6 +316,10 @@ impl SyncModel {
             16 => self.tag(server, value / 4),
             17 => self.lag_limit = [None, Some(10), Some(300)][value % 3],
             18 => self.checkpoint_until = self.checkpoint_until.max(self.now + value as u64 * 64),
+            19..=21 if self.now > self.checkpoint_until => {
+                self.fading.clear();
+                self.is_seen_in_force = !self.names[self.primary].is_empty();
+            }
             _ => self.memory = restarted(),
         }
         self.acknowledge();
@@ -396,7 +405,7 @@ proptest! {
         mode in modes(),
         count in 1..4_usize,
         strict in any::<bool>(),
-        events in proptest::collection::vec((0..20_u8, 0..256_usize), 1..60),
+        events in proptest::collection::vec((0..23_u8, 0..256_usize), 1..60),
     ) {
         let mut model = SyncModel::new(mode, count, strict);
         for (kind, value) in events {

@@ -225,8 +225,8 @@ fn fewer_votes_are_needed_when_all_standbys_have_confirmed() {
         monitor.senders = vec![sender("b", "quorum"), sender("c", "async")];
     };
     let mut scenario = scenario("a", view.build()).running(true).with(quorum);
-    let first = cycle(&mut scenario, 100_000, &[kept]);
-    assert!(matches!(first, Some(1_900..=2_000)), "until all processes have reloaded: {first:?}");
+    assert_eq!(cycle(&mut scenario, 100_000, &[kept]), Some(20), "all processes may have reloaded by then");
+    assert_eq!(cycle(&mut scenario, 101_900, &[kept]), Some(100), "from then on, they count as reloaded");
     assert_eq!(cycle(&mut scenario, 102_000, &[kept]), Some(100));
     scenario.seen.instance.monitor.as_mut().unwrap().senders[1].sync_state = "quorum".into();
     scenario.seen.now_ms = 102_100;
@@ -335,7 +335,8 @@ fn a_standby_that_does_not_confirm_is_polled_with_backoff() {
             looks.push(next);
             at += next;
         }
-        assert!(looks.len() < 20 && looks.last().unwrap() > &15_000, "{mode:?}: {looks:?}");
+        // Twelve of these looks are for the reload.
+        assert!(looks.len() < 30 && looks.last().unwrap() > &15_000, "{mode:?}: {looks:?}");
         assert!(looks[1] <= 200, "{mode:?}: {looks:?}");
     }
 }

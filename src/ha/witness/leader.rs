@@ -174,7 +174,8 @@ impl Leader {
     fn messages(&mut self, now: u64, situation: &Situation) -> Vec<Action> {
         let Some(bound) = &self.bound else {
             let is_new = self.pinged_ms.is_some_and(|since| now < since + PONG_MS);
-            let is_hurried = is_new || self.candidates(now, situation).is_ok();
+            // An obstacle may end at any time, and then the first pings must not wait.
+            let is_hurried = is_new || situation.obstacle.is_some() || self.candidates(now, situation).is_ok();
             self.next_message_ms = now + if is_hurried { HEARTBEAT_MS } else { PING_MS };
             let asked = situation.others.iter().filter(|_| situation.obstacle.is_none());
             return asked.map(|name| Action::Send(name.clone(), Message::Ping { sent_ms: now })).collect();

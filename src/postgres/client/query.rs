@@ -188,6 +188,7 @@ pub async fn monitor(client: &Client, include: MonitorScope) -> Result<MonitorRe
             stopped_subscriptions: Some(row.try_get(24)?).filter(|count| *count > 0),
             synchronous_standby_names: row.try_get(12)?,
             is_checkpointer_busy: row.try_get(18)?,
+            are_names_in_force: false,
             waiting_commits: row.try_get(19)?,
             apply_delay_ms: delay.as_ref().and_then(|delay| delay.get("ms")?.as_u64()),
             is_delaying: delay.is_some_and(|delay| flag_of(&delay, "waits")),

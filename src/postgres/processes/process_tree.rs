@@ -109,6 +109,14 @@ pub fn is_killed(pid: i32) -> bool {
     has_pending(&status, Signal::SIGKILL)
 }
 
+/// Whether a process has handled this signal, if it was sent, and sleeps again. A signal wakes a process at once, also
+/// if it has to wait for a processor. `false` if `/proc` does not show pending signals.
+pub(crate) fn sleeps_after(pid: i32, signal: Signal) -> bool {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    let sleeps = field(&status, "State:").is_some_and(|state| state.starts_with('S'));
+    sleeps && field(&status, "ShdPnd:").is_some() && !has_pending(&status, signal)
+}
+
 /// The number of context switches of a process that is stopped, traced or in uninterruptible sleep. If the number stays
 /// the same, the process did not run at all. `None`: it is running, or in normal sleep.
 pub fn blocked_context_switches(pid: i32) -> Option<u64> {

@@ -72,6 +72,8 @@ pub(super) struct ServerFacts {
     pub(super) feedback: Option<bool>,
     /// The value of `synchronous_standby_names`, if the agent manages it.
     pub(super) managed: Option<String>,
+    /// The value of `synchronous_standby_names` that all processes of the server were seen to use.
+    pub(super) names_in_force: Option<String>,
     /// The control data, with modification time and inode of the file they were read from.
     pub(super) control: Option<((SystemTime, u64), ControlData)>,
     /// The WAL of the stopped server, with the control data at that time.
@@ -159,7 +161,7 @@ impl ServerFacts {
         (self.has_archive, self.archiving) = (false, None);
         self.archive_need = ArchiveNeed::default();
         (self.standby_timeline, self.timeline, self.replayed) = (None, None, None);
-        self.must_reload = false;
+        (self.must_reload, self.names_in_force) = (false, None);
         (self.is_primary, self.write_obstacles, self.link_faults) = (false, None, Vec::new());
         (self.new_connection_failure, self.clone_failure, self.refused_logins) = (None, None, None);
     }

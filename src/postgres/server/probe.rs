@@ -28,7 +28,7 @@ use pgherd_cluster::{
 };
 use pgherd_io::spawn;
 
-use super::{ServerInner, failure, readiness, settings, wal_on_disk};
+use super::{ServerInner, failure, names_in_force, readiness, settings, wal_on_disk};
 
 /// Time limit for the first read of the files. Until then the agent does not know whether a server is running, and a
 /// leader that takes its server for stopped would release the leader key beside it.
@@ -496,6 +496,11 @@ async fn server_facts(
         && !monitor.is_streaming()
     {
         monitor.has_next_history = has_next_history(inner, timeline, deadline).await;
+    }
+    // Only a cycle asks, because only a cycle changes the names.
+    if let Some(postmaster) = files.postmaster.filter(|_| ask.senders && ask.slots) {
+        let names = &monitor.synchronous_standby_names;
+        monitor.are_names_in_force = names_in_force::were_in_force(inner, postmaster, names, deadline).await;
     }
     let of = inner.known.lock().postmaster;
     (found.unready_slots, found.broken_slots) = inner.slot_maintenance.pending_slots(of, &monitor);

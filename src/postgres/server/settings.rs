@@ -104,6 +104,7 @@ pub(super) fn needs_restart(inner: &ServerInner) -> Option<bool> {
 
 pub(super) async fn set_synchronous(inner: &Arc<ServerInner>, value: Option<&str>) -> Result<(), PgError> {
     inner.known.lock().managed = value.map(str::to_owned);
+    inner.known.lock().names_in_force = None;
     let was_overridden = value.is_some() && remove_override(inner).await?;
     if apply(inner, was_overridden).await? && value.is_some_and(|names| !names.is_empty()) {
         inner.run_query(QUERY_LIMIT, |client| Box::pin(query::prompt_standbys(client))).await?;

@@ -5,6 +5,7 @@
 mod archive;
 mod files;
 mod fixture;
+mod names_in_force;
 mod parameters;
 mod promotion;
 mod reinit;

@@ -1,6 +1,7 @@
 //! Named scenarios, one file for each kind of fault.
 
 mod archive;
+mod blind_moments;
 mod commits;
 pub(crate) mod delayed_release;
 mod delayed_renewal;

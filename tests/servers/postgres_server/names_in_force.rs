@@ -1,0 +1,76 @@
+//! The agent sees when commits wait as `synchronous_standby_names` says, and not earlier.
+
+use nix::sys::signal::Signal;
+use pgherd::cluster::InstanceState;
+use pgherd::postgres::Postgres;
+use pgherd::postgres::processes::process_tree;
+use tokio::time::timeout;
+
+use super::fixture::{PostgresFixture, TIMEOUT};
+use crate::support::unprivileged::run;
+use crate::support::wait::Wait;
+
+const COMMIT: &str = "SET synchronous_commit = on; SELECT pg_logical_emit_message(true, '', 'x')";
+
+fn is_in_force(seen: &InstanceState, names: &str) -> bool {
+    seen.monitor.as_ref().is_some_and(|it| it.are_names_in_force && it.synchronous_standby_names == names)
+}
+
+async fn process(node: &PostgresFixture, kind: &str) -> i32 {
+    node.text(&format!("SELECT pid::text FROM pg_stat_activity WHERE backend_type = '{kind}'")).await.parse().unwrap()
+}
+
+#[test]
+fn names_are_in_force_only_when_checkpointer_and_senders_have_reloaded() {
+    run(async {
+        let primary = PostgresFixture::primary("a", |_| {}).await;
+        let standby = PostgresFixture::standby("b", &primary, |_| {}).await;
+        primary.until("a sender", |seen| seen.monitor.as_ref().is_some_and(|it| !it.senders.is_empty())).await;
+        // The second round returns to a value that has been in force.
+        for (node, names) in [(&standby, "a"), (&primary, "absent"), (&primary, "absent")] {
+            node.server.set_synchronous_standby_names(None).await.unwrap();
+            // The checkpointer reloads before each checkpoint.
+            node.execute("CHECKPOINT").await;
+            let checkpointer = process(node, "checkpointer").await;
+            assert!(process_tree::signal(checkpointer, Signal::SIGSTOP));
+            node.server.set_synchronous_standby_names(Some(names)).await.unwrap();
+            for _ in 0..20 {
+                assert!(!is_in_force(&node.probe().await, names));
+            }
+            // The session has the new value, and yet its commit does not wait.
+            timeout(TIMEOUT, primary.execute(COMMIT)).await.unwrap();
+            assert!(process_tree::signal(checkpointer, Signal::SIGCONT));
+            node.until("the names", |seen| is_in_force(seen, names)).await;
+        }
+        let waits = |seen: &InstanceState| seen.monitor.as_ref().is_some_and(|it| !it.waiting_commits.is_empty());
+        tokio::select! {
+            () = primary.execute(COMMIT) => panic!("the commit has not waited"),
+            _ = primary.until("a waiting commit", waits) => {}
+        }
+
+        // A WAL sender that does not pause may be about to release commits by the old value.
+        primary.server.set_synchronous_standby_names(Some("b")).await.unwrap();
+        primary.until("the names", |seen| is_in_force(seen, "b")).await;
+        let (sender, mut wait) = (process(&primary, "walsender").await, Wait::at_most(TIMEOUT));
+        let load = "SET synchronous_commit = off; SELECT pg_logical_emit_message(true, '', repeat('x', 4000000))";
+        let is_working = format!("SELECT (wait_event IS NULL)::text FROM pg_stat_activity WHERE pid = {sender}");
+        loop {
+            primary.execute(load).await;
+            assert!(process_tree::signal(sender, Signal::SIGSTOP));
+            while process_tree::is_stopped(sender) != Some(true) {
+                tokio::task::yield_now().await;
+            }
+            if primary.text(&is_working).await == "true" {
+                break;
+            }
+            assert!(process_tree::signal(sender, Signal::SIGCONT));
+            assert!(wait.pause().await, "the WAL sender was never seen working");
+        }
+        primary.server.set_synchronous_standby_names(Some("2 (b,c)")).await.unwrap();
+        for _ in 0..20 {
+            assert!(!is_in_force(&primary.probe().await, "2 (b,c)"));
+        }
+        assert!(process_tree::signal(sender, Signal::SIGCONT));
+        primary.until("the names", |seen| is_in_force(seen, "2 (b,c)")).await;
+    });
+}
