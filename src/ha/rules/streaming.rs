@@ -34,7 +34,9 @@ pub(super) fn await_stream(cx: &mut Context<'_>, upstream: Option<&Upstream>, ch
     if monitor.is_streaming() || (monitor.is_delaying && monitor.receiver.is_none()) {
         return finish_wait(cx);
     }
-    let may_ask = monitor.receiver.is_none() && cx.instance().pending_restart.is_empty();
+    // At the end of a timeline, the receiver waits for the next attempt instead of ending.
+    let is_idle = monitor.receiver.as_ref().is_none_or(|receiver| receiver.status.as_deref() == Some("waiting"));
+    let may_ask = is_idle && cx.instance().pending_restart.is_empty();
     if may_ask && change == FollowChange::None {
         cx.step(Step::RetryStream);
     }

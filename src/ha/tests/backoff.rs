@@ -62,6 +62,7 @@ fn a_standby_that_does_not_stream_retries_in_each_cycle() {
     };
     let none = BTreeMap::new();
     assert!(retries(None, FollowChange::None, &none));
+    assert!(retries(Some("waiting"), FollowChange::None, &none), "at the end of a timeline");
     assert!(!retries(Some("starting"), FollowChange::None, &none), "it is asking");
     assert!(!retries(Some("streaming"), FollowChange::None, &none));
     assert!(!retries(None, FollowChange::Reload, &none), "its upstream is about to change");
