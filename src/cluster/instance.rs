@@ -225,9 +225,9 @@ pub struct Monitor {
     pub stopped_subscriptions: Option<u32>,
     /// The server's `synchronous_standby_names`.
     pub synchronous_standby_names: String,
-    /// The checkpointer is busy with a checkpoint or restartpoint and may not have reloaded the settings. Commits begin
-    /// to wait for standbys only when this process has read that `synchronous_standby_names` is no longer empty. Always
-    /// `false` while it is empty.
+    /// The checkpointer is busy with a checkpoint or restartpoint, or does not run, and may not have reloaded the
+    /// settings. Commits begin to wait for standbys only when this process has read that `synchronous_standby_names` is
+    /// no longer empty. Always `false` while it is empty.
     #[serde(default)]
     pub is_checkpointer_busy: bool,
     /// Before these positions were read, every process that decides about commits was seen to use this

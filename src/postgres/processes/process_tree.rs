@@ -110,11 +110,11 @@ pub fn is_killed(pid: i32) -> bool {
 }
 
 /// Whether a process has handled this signal, if it was sent, and sleeps again. A signal wakes a process at once, also
-/// if it has to wait for a processor. `false` if `/proc` does not show pending signals.
-pub(crate) fn sleeps_after(pid: i32, signal: Signal) -> bool {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let sleeps = field(&status, "State:").is_some_and(|state| state.starts_with('S'));
-    sleeps && field(&status, "ShdPnd:").is_some() && !has_pending(&status, signal)
+/// if it has to wait for a processor. `None`: `/proc` does not show that.
+pub(crate) fn sleeps_after(pid: i32, signal: Signal) -> Option<bool> {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    let sleeps = field(&status, "State:")?.starts_with('S') && !has_pending(&status, signal);
+    (!sleeps || field(&status, "ShdPnd:").is_some()).then_some(sleeps)
 }
 
 /// The number of context switches of a process that is stopped, traced or in uninterruptible sleep. If the number stays

@@ -14,42 +14,78 @@ use tokio::time::Instant;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Error};
 
+use pgherd_cluster::Monitor;
+
+use crate::client::connection::ConnectionFailure;
 use crate::processes::process::Postmaster;
 use crate::processes::process_tree;
 
 use super::ServerInner;
 
-/// The checkpointer's process ID, and whether it and the WAL senders of synchronous standbys are pausing. No row: the
-/// session has another value than `$1`, or may not see these processes. Before 14.3, PostgreSQL does not show the
-/// pauses within a checkpoint.
-const PAUSES: &str = "SELECT c.pid, COALESCE(c.wait_event IN ('CheckpointerMain', 'CheckpointWriteDelay'), false) \
-     AND NOT EXISTS (SELECT FROM pg_catalog.pg_stat_replication w JOIN pg_catalog.pg_stat_activity a USING (pid) \
+/// The columns of [`Pauses`]. No row: the session has another value than `$1`, or may not see these processes. Before
+/// 14.3, PostgreSQL does not show the pauses within a checkpoint.
+const PAUSES: &str = "SELECT c.pid, COALESCE(c.wait_event IN ('CheckpointerMain', 'CheckpointWriteDelay'), false), \
+     NOT EXISTS (SELECT FROM pg_catalog.pg_stat_replication w JOIN pg_catalog.pg_stat_activity a USING (pid) \
        WHERE w.sync_priority > 0 AND COALESCE(a.wait_event_type, '') NOT IN ('Activity', 'Client')) \
      FROM pg_catalog.pg_stat_activity c WHERE c.backend_type = 'checkpointer' \
      AND pg_catalog.current_setting('synchronous_standby_names') = $1";
 
-/// Whether these names, which the server has just reported, were in force before that. If this is not known, it is
-/// checked for the next call: the positions in that report may be older than the check.
-pub(super) async fn were_in_force(inner: &ServerInner, postmaster: Postmaster, names: &str, deadline: Instant) -> bool {
-    if inner.known.lock().names_in_force.as_deref() == Some(names) {
-        return true;
-    }
-    let is_in_force = !names.is_empty() && is_in_force(inner, postmaster, names, deadline).await;
-    inner.known.lock().names_in_force = is_in_force.then(|| names.to_owned());
-    false
+/// What the server shows of its processes.
+#[derive(PartialEq, Eq)]
+struct Pauses {
+    /// The checkpointer's process ID.
+    checkpointer: i32,
+    does_checkpointer_pause: bool,
+    /// The WAL senders of all synchronous standbys.
+    do_senders_pause: bool,
 }
 
-async fn is_in_force(inner: &ServerInner, postmaster: Postmaster, names: &str, deadline: Instant) -> bool {
+enum Reload {
+    Complete,
+    Unknown,
+    /// The checkpointer shows a pause, but may not have run since the signal: it is stopped, or gets no time.
+    CheckpointerIsLate,
+}
+
+/// Completes what the server has just reported. A reload that is seen now counts from the next report on, because the
+/// positions in this one are older.
+pub(super) async fn observe(inner: &ServerInner, postmaster: Postmaster, monitor: &mut Monitor, deadline: Instant) {
+    let names = &monitor.synchronous_standby_names;
+    inner.known.lock().names_in_force.take_if(|known| known != names);
+    monitor.are_names_in_force = inner.known.lock().names_in_force.is_some();
+    if monitor.are_names_in_force || names.is_empty() {
+        return;
+    }
+    match reload(inner, postmaster, names, deadline).await {
+        Ok(Reload::Complete) => inner.known.lock().names_in_force = Some(names.clone()),
+        Ok(Reload::Unknown) => {}
+        Ok(Reload::CheckpointerIsLate) | Err(_) => monitor.is_checkpointer_busy = true,
+    }
+}
+
+async fn reload(
+    inner: &ServerInner,
+    postmaster: Postmaster,
+    names: &str,
+    deadline: Instant,
+) -> Result<Reload, ConnectionFailure> {
     let ask = async || {
         let left = deadline.saturating_duration_since(Instant::now());
-        inner.run_query(left, |client| Box::pin(pauses(client, names.to_owned()))).await.ok().flatten()
+        inner.run_query(left, |client| Box::pin(pauses(client, names.to_owned()))).await
     };
-    let Some((checkpointer, _)) = ask().await else { return false };
-    [postmaster.pid, checkpointer].into_iter().all(|pid| process_tree::sleeps_after(pid, Signal::SIGHUP))
-        && ask().await == Some((checkpointer, true))
+    let Some(before) = ask().await? else { return Ok(Reload::Unknown) };
+    let sleep = [postmaster.pid, before.checkpointer].map(|pid| process_tree::sleeps_after(pid, Signal::SIGHUP));
+    let all = Pauses { does_checkpointer_pause: true, do_senders_pause: true, ..before };
+    Ok(match sleep {
+        [_, Some(false)] if before.does_checkpointer_pause => Reload::CheckpointerIsLate,
+        [Some(true), Some(true)] if ask().await? == Some(all) => Reload::Complete,
+        [_, _] => Reload::Unknown,
+    })
 }
 
-async fn pauses(client: &Client, names: String) -> Result<Option<(i32, bool)>, Error> {
+async fn pauses(client: &Client, names: String) -> Result<Option<Pauses>, Error> {
     let rows = client.query_typed(PAUSES, &[(&names, Type::TEXT)]).await?;
-    rows.first().map(|row| Ok((row.try_get(0)?, row.try_get(1)?))).transpose()
+    let Some(row) = rows.first() else { return Ok(None) };
+    let (checkpointer, does_checkpointer_pause) = (row.try_get(0)?, row.try_get(1)?);
+    Ok(Some(Pauses { checkpointer, does_checkpointer_pause, do_senders_pause: row.try_get(2)? }))
 }

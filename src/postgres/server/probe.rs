@@ -499,8 +499,7 @@ async fn server_facts(
     }
     // Only a cycle asks, because only a cycle changes the names.
     if let Some(postmaster) = files.postmaster.filter(|_| ask.senders && ask.slots) {
-        let names = &monitor.synchronous_standby_names;
-        monitor.are_names_in_force = names_in_force::were_in_force(inner, postmaster, names, deadline).await;
+        names_in_force::observe(inner, postmaster, &mut monitor, deadline).await;
     }
     let of = inner.known.lock().postmaster;
     (found.unready_slots, found.broken_slots) = inner.slot_maintenance.pending_slots(of, &monitor);

@@ -34,8 +34,11 @@ fn names_are_in_force_only_when_checkpointer_and_senders_have_reloaded() {
             let checkpointer = process(node, "checkpointer").await;
             assert!(process_tree::signal(checkpointer, Signal::SIGSTOP));
             node.server.set_synchronous_standby_names(Some(names)).await.unwrap();
+            let shows = |seen: &InstanceState| seen.monitor.iter().any(|it| it.synchronous_standby_names == names);
             for _ in 0..20 {
-                assert!(!is_in_force(&node.probe().await, names));
+                // It still shows its pause, and yet no time that passes may count as a reload.
+                let monitor = node.until("the session's reload", shows).await.monitor.unwrap();
+                assert!(!monitor.are_names_in_force && monitor.is_checkpointer_busy, "{monitor:?}");
             }
             // The session has the new value, and yet its commit does not wait.
             timeout(TIMEOUT, primary.execute(COMMIT)).await.unwrap();
