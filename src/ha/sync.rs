@@ -11,6 +11,7 @@ use super::backoff;
 use super::context::{Context, Flow, PASS, RuleResult};
 use super::decision::Step;
 use super::departure;
+use super::leader_change;
 use super::memory::{Condition, Memory};
 use candidates::{Candidate, await_lag, await_senders, choose, mark_ready, position};
 pub(super) use promotion::{awaits_own_names, before_promotion, observe_names, prepare_standby_names, restore_sync};
@@ -31,6 +32,9 @@ const SETTLE_MS: u64 = 2_000;
 
 /// The shortest time between two looks at a server that has a new `synchronous_standby_names`.
 const LOOK_MS: u64 = 20;
+
+/// A checkpointer that has not reloaded after this time is reported.
+const REPORT_MS: u64 = 5_000;
 
 /// How long a disconnected standby stays synchronous before commits no longer wait for it.
 const MISSING_MS: u64 = 1_000;
@@ -156,12 +160,19 @@ fn adjust(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
         cx.memory.sync.is_settled = true;
         cx.memory.sync.confirmed_from = monitor.flush_lsn;
     }
+    if !cx.memory.sync.is_settled && may_be_off && cx.now() >= cx.memory.sync.names_since_ms + REPORT_MS {
+        cx.warn(
+            "Commits may not wait for standbys yet: PostgreSQL's checkpointer has to reload the settings first, and \
+             is busy or does not run. Until it pauses, no further standby can take over",
+        );
+    }
     let candidates = candidates::candidates(cx, &present);
     await_senders(cx, candidates.len(), is_quorum);
     let grace_ms = disconnect_grace_ms(cx, &present);
     if let Some(wait_ms) = grace_ms {
         cx.wake_within(wait_ms);
-        if !has_stand_in(cx, &candidates, &present) {
+        // After a switchover, the former leader is about to return, and can take over as long as it stays in `/sync`.
+        if !has_stand_in(cx, &candidates, &present) || (!is_quorum && leader_change::was_clean(cx, view)) {
             return PASS;
         }
     }

@@ -59,7 +59,9 @@ fn of_part(facts: &Facts<'_>, part: &Part, found: &mut Found) {
         condition.critical_if(true).see(Some(Runbook::CommitsHang));
     } else if part.mode.is_synchronous && !part.rows.iter().any(is_synchronous) && prompt().count() > 1 {
         let condition = found.raise(NO_SYNC_STANDBY, "replication is to be synchronous, and no standby is");
-        condition.within(part).say("a standby that streams and has no tag `nosync` becomes synchronous");
+        condition
+            .within(part)
+            .say("a standby that streams and has no tag `nosync` becomes synchronous; a long checkpoint delays that");
         condition.expected_if(prompt().all(|row| row.role.is_leader() || row.is_joining()));
     }
     for text in part.namesake_texts() {

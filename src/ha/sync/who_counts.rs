@@ -235,6 +235,22 @@ fn a_standby_that_has_reported_no_position_yet_is_polled() {
     }
 }
 
+#[test]
+fn the_leader_says_that_its_checkpointer_keeps_commits_from_waiting() {
+    for mode in MODES {
+        let mut it = scenario("a", ClusterBuilder::new(&["a", "b"]).build()).running(true);
+        (it.seen.settings.synchronous_mode, it.seen.done.renewal) = (mode, Some(LockOutcome::Kept));
+        monitor(&mut it).senders = vec![sender("b", Some("b"))];
+        monitor(&mut it).is_checkpointer_busy = true;
+        for (seconds, warns) in [(4, false), (4, true)] {
+            run(&mut it, seconds);
+            let notes = it.decide().notes;
+            assert_eq!(notes.iter().any(|note| note.text.contains("checkpointer")), warns, "{mode:?}: {notes:?}");
+        }
+        assert!(voters(&it).is_empty(), "{mode:?}");
+    }
+}
+
 /// A change of `ttl` or of the password makes all standbys connect again at once.
 #[test]
 fn a_standby_that_connects_again_stays_synchronous() {
