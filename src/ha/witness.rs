@@ -51,7 +51,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use pgherd_cluster::{Cause, MemberName, NO_OTHER_MEMBER, NO_PRIMARY, NO_STANDBY, Version};
+use pgherd_cluster::{Cause, Member, MemberName, MemberReport, NO_OTHER_MEMBER, NO_PRIMARY, NO_STANDBY, Version};
 use pgherd_config::FastFailover;
 
 use super::observation::Observation;
@@ -135,7 +135,7 @@ pub struct Situation {
     pub leads: bool,
     /// The version of the leader key as last read.
     pub key: Option<Version>,
-    /// The other members, and the standbys in `/sync`.
+    /// The other members except those that were stopped, and the standbys in `/sync`.
     pub others: BTreeSet<MemberName>,
     /// Why this member would have no witnesses as the leader.
     pub obstacle: Option<&'static str>,
@@ -159,7 +159,9 @@ impl Situation {
         let (settings, me) = (&seen.settings, &seen.node.name);
         (self.has_dcs, self.is_paused) = (seen.view().is_some(), settings.pause);
         if let Some(view) = seen.view() {
-            let names = view.members.iter().map(|member| &member.name).chain(&view.sync.voters);
+            // A member that was stopped confirms no commits, and its key only waits to expire.
+            let stays = |member: &&Member| member.is_running() || !MemberReport::of(&member.data).is_leaving;
+            let names = view.members.iter().filter(stays).map(|member| &member.name).chain(&view.sync.voters);
             self.others = names.filter(|name| !me.matches(name)).cloned().collect();
             self.key = view.leader.as_ref().map(|key| key.version);
             let host = |name: &MemberName| Some(view.member(name)?.address()?.0);

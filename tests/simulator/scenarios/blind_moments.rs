@@ -106,6 +106,14 @@ async fn watch(sim: &mut Simulation, leader: usize) -> [Duration; 2] {
     longest
 }
 
+/// Loses the leader's host. Returns whether another member accepts writes after the usual time.
+async fn is_replaced_fast(sim: &mut Simulation, leader: usize) -> bool {
+    sim.isolate(leader, true);
+    sim.members[leader].power_off();
+    sim.run_for(Duration::from_millis(2_500)).await.unwrap();
+    sim.writable().is_some_and(|now| now != leader) && sim.check_no_lost_rows().is_ok()
+}
+
 #[tokio::test(start_paused = true)]
 async fn standbys_can_take_over_a_moment_after_commits_begin_to_wait_for_them() {
     let changes = [Change::Switchover, Change::SwitchoverInCascade, Change::Replacement, Change::FirstStandbys];
@@ -120,14 +128,40 @@ async fn standbys_can_take_over_a_moment_after_commits_begin_to_wait_for_them() 
         let mut sim = cluster(kind, seed).await;
         let leader = begin(&mut sim, change).await;
         let [blind, stalled] = watch(&mut sim, leader).await;
-        if blind > MOMENT || stalled > MOMENT {
+        // In strict mode, the former leader stays in `/sync` if it returns within a second.
+        let awaits_former_leader = matches!(kind, (_, "on", true, _)) && change != Change::Replacement;
+        let longest_stall = if awaits_former_leader { MOMENT + Duration::from_secs(1) } else { MOMENT };
+        if blind > MOMENT || stalled > longest_stall {
             failures.push(format!("{case:?}: blind for {blind:?}, stalled for {stalled:?}"));
         }
-        sim.isolate(leader, true);
-        sim.members[leader].power_off();
-        let is_replaced = |sim: &Simulation| sim.writable().is_some_and(|now| now != leader);
-        sim.run_until("a failover", Duration::from_millis(2_500), is_replaced).await.unwrap();
-        sim.check_no_lost_rows().unwrap();
+        assert!(is_replaced_fast(&mut sim, leader).await, "{case:?}\n{}", sim.log_text());
     }
     assert!(failures.is_empty(), "{failures:#?}");
+}
+
+/// Its member key stays for `ttl`.
+#[tokio::test(start_paused = true)]
+async fn a_member_that_was_stopped_is_not_awaited_as_a_witness() {
+    let cases = KINDS.into_iter().filter(|kind| kind.0 > 2).flat_map(|kind| [(kind, false), (kind, true)]);
+    for (seed, case @ (kind, is_leader)) in (0..).zip(cases) {
+        let mut sim = cluster(kind, seed).await;
+        let stopped = if is_leader { sim.leader().unwrap() } else { sim.voters()[0] };
+        sim.members[stopped].terminate();
+        sim.run_until("its end", MINUTE, |sim| !sim.members[stopped].is_running()).await.unwrap();
+        sim.run_for(Duration::from_secs(3)).await.unwrap();
+        let leader = sim.leader().unwrap();
+        assert!(is_replaced_fast(&mut sim, leader).await, "{case:?}\n{}", sim.log_text());
+    }
+}
+
+/// Replacing the former leader would leave `/sync` without a standby for a moment.
+#[tokio::test(start_paused = true)]
+async fn a_strict_leader_keeps_its_predecessor_for_a_second_after_a_switchover() {
+    for seed in 0..6 {
+        let mut sim = cluster((3, "on", true, 1), seed).await;
+        let first = sim.leader().unwrap();
+        begin(&mut sim, Change::Switchover).await;
+        sim.run_for(Duration::from_millis(900)).await.unwrap();
+        assert_eq!(sim.voters(), [first], "{seed}\n{}", sim.log_text());
+    }
 }
