@@ -229,7 +229,9 @@ pub(super) fn postpones_checkpoint(cx: &mut Context<'_>) -> bool {
     let do_names_stay = reload_remaining_ms(cx) == 0 && !monitor.synchronous_standby_names.is_empty();
     let postpones = cx.is_sync_mode() && !(cx.memory.sync.is_settled && do_names_stay) && left > 0;
     if postpones {
-        cx.wake_within(left);
+        // Rewinds wait for this checkpoint.
+        let reload_ms = Some(reload_remaining_ms(cx)).filter(|ms| *ms > 0);
+        cx.wake_within(reload_ms.map_or(left, |ms| ms.min(left)));
     }
     postpones
 }

@@ -210,6 +210,22 @@ fn in_synchronous_mode_the_first_checkpoint_is_postponed_until_commits_wait() {
 }
 
 #[test]
+fn the_postponed_checkpoint_is_due_when_the_names_have_stayed_for_two_seconds() {
+    let sync = SyncState { leader: Some("b".into()), voters: vec!["c".into()], ..SyncState::default() };
+    let mut scenario = scenario("b", cluster().leader("b").with(|view| view.sync = sync).build()).running(true);
+    (scenario.seen.settings.synchronous_mode, scenario.seen.settings.use_slots) = (SynchronousMode::Priority, false);
+    scenario.seen.instance.writable_ms = Some(0);
+    let monitor = scenario.seen.instance.monitor.as_mut().unwrap();
+    (monitor.timeline, monitor.synchronous_standby_names) = (Some(Timeline(2)), "c".into());
+    let (application_name, sync_state, flush_lsn) = ("c".into(), "sync".into(), Some(monitor.flush_lsn));
+    monitor.senders = vec![pgherd_cluster::WalSender { application_name, sync_state, flush_lsn, ..Default::default() }];
+    monitor.are_names_in_force = true;
+    scenario.memory = scenario.play_until(kept).memory;
+    let decision = scenario.play_until(kept);
+    assert_eq!((decision.steps.contains(&Step::Checkpoint), decision.wake_after_ms), (false, Some(2_000)));
+}
+
+#[test]
 fn a_lowered_ttl_applies_after_the_old_one_has_passed() {
     let old = LargestTtl::default().after(30_000, 1_000).after(30_000, 50_000);
     assert_eq!(old.ttl_ms, 30_000);
