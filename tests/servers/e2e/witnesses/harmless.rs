@@ -200,7 +200,9 @@ async fn under_a_cpu_limit() {
     let end = jiff::Timestamp::now() + Duration::from_secs(30);
     let busy = format!("DO $$ BEGIN WHILE clock_timestamp() < '{end}' LOOP END LOOP; END $$");
     let answers = futures::future::join_all(clients.iter().map(|client| client.batch_execute(&busy))).await;
-    assert_eq!((promises(&cluster), cluster.count_in_log(0, "is frozen")), (0, 0), "{}", cluster.dump());
+    // At the end of the lease, a server that is too starved to quit is killed as if it were frozen.
+    let freezes = cluster.count_in_log(0, "is frozen") - cluster.count_in_log(0, "has to quit, but is frozen");
+    assert_eq!((promises(&cluster), freezes), (0, 0), "{}", cluster.dump());
     // Whether the agent gets enough time for its lease depends on the kernel, and not on witnesses.
     println!("speed: {} of {BUSY} statements have succeeded", answers.iter().flatten().count());
 }
