@@ -7,6 +7,8 @@ use std::path::Path;
 
 use tokio_util::sync::CancellationToken;
 
+use pgherd_cluster::ControlData;
+
 use crate::PgError;
 use crate::installation::Installation;
 use crate::processes::leftovers;
@@ -19,12 +21,13 @@ pub async fn crash_recovery(installation: &Installation, cancel: &CancellationTo
         tracing::error!(%error, "Error when reading postmaster.opts");
         String::new()
     });
+    let is_standby = is_standby(&installation.control_data().await?);
     installation.remove_recovery_conf()?;
     let mut program = leftovers::marked(installation.tool("postgres"), &installation.data_dir())
         .arg("--single")
         .arg("-D")
         .arg(installation.data_dir().display().to_string());
-    for (name, value) in single_user_options(&opts, installation.tools_version().await?) {
+    for (name, value) in single_user_options(&opts, installation.tools_version().await?, is_standby) {
         program = program.arg("-c").arg(format!("{name}={value}"));
     }
     if let Some(pid) = stale_lock_holder(&installation.data_dir()) {
@@ -42,6 +45,11 @@ pub async fn crash_recovery(installation: &Installation, cancel: &CancellationTo
     Err(PgError::Program { program: "postgres --single".to_owned(), detail: finished.detail() })
 }
 
+/// Whether the server last ran as a standby, also if it has crashed.
+pub(super) fn is_standby(control: &ControlData) -> bool {
+    matches!(control.cluster_state.as_str(), "shut down in recovery" | "in archive recovery")
+}
+
 /// The process named in `postmaster.pid`, if it exists but is not the server of this data directory: a zombie, or a
 /// process that has got the same ID, perhaps the server of another cluster.
 fn stale_lock_holder(data_dir: &Path) -> Option<i32> {
@@ -51,17 +59,19 @@ fn stale_lock_holder(data_dir: &Path) -> Option<i32> {
     }
 }
 
-/// The options of the last start, because recovery needs the same settings. Archiving stays on, which keeps its state
-/// files, but the command always fails. The checkpoint at the end removes no segment, because `pg_rewind` needs the WAL
-/// back to the point of divergence.
-fn single_user_options(opts: &str, major: u32) -> BTreeMap<String, String> {
+/// The options of the last start, because recovery needs the same settings. The checkpoint at the end removes no
+/// segment, because `pg_rewind` needs the WAL back to the point of divergence.
+///
+/// On a primary, archiving stays on, which keeps its state files, but the command always fails. On a standby it is off:
+/// the segment with that checkpoint must not reach the archive, where its name belongs to the primary's segment.
+fn single_user_options(opts: &str, major: u32, is_standby: bool) -> BTreeMap<String, String> {
     let mut options: BTreeMap<String, String> = opts
         .trim_end()
         .split("\" \"")
         .filter_map(|part| part.trim_matches('"').strip_prefix("--")?.split_once('='))
         .map(|(name, value)| (name.to_owned(), value.to_owned()))
         .collect();
-    options.insert("archive_mode".to_owned(), "on".to_owned());
+    options.insert("archive_mode".to_owned(), if is_standby { "off" } else { "on" }.to_owned());
     options.insert("archive_command".to_owned(), "false".to_owned());
     let keep = if major >= 130_000 { "wal_keep_size" } else { "wal_keep_segments" };
     options.insert(keep.to_owned(), i32::MAX.to_string());
@@ -99,12 +109,16 @@ mod tests {
     fn options_come_from_the_last_start() {
         let opts = "/usr/lib/postgresql/15/bin/postgres \"-D\" \"/data\" \"--config-file=/data/postgresql.conf\" \
                     \"--max_connections=100\" \"--cluster_name=a b\"\n";
-        let options = single_user_options(opts, 150_000);
+        let options = single_user_options(opts, 150_000, false);
         assert_eq!(options["max_connections"], "100");
         assert_eq!(options["cluster_name"], "a b");
         assert_eq!(options["config-file"], "/data/postgresql.conf");
         assert_eq!((options["archive_mode"].as_str(), options["archive_command"].as_str()), ("on", "false"));
         assert_eq!(options.len(), 6);
-        assert!(single_user_options("", 120_000).keys().eq(["archive_command", "archive_mode", "wal_keep_segments"]));
+        assert!(single_user_options("", 120_000, false).keys().eq([
+            "archive_command",
+            "archive_mode",
+            "wal_keep_segments"
+        ]));
     }
 }

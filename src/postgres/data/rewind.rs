@@ -34,6 +34,7 @@ mod left_behind;
 mod missing;
 mod own_wal;
 mod passed_fork;
+mod young_timeline;
 
 use kept_wal::OpenSegments;
 pub(crate) use left_behind::before_clone;
@@ -334,7 +335,7 @@ pub async fn rewind(installation: &Installation, leader: &Upstream, cancel: &Can
         return RewindOutcome::Failed(why);
     }
     if previous == PreviousRewind::Absent
-        && let Err(refusal) = left_behind::before_rewind(installation, leader, cancel).await
+        && let Err(refusal) = prepare_data(installation, leader, cancel).await
     {
         return refusal;
     }
@@ -352,6 +353,16 @@ pub async fn rewind(installation: &Installation, leader: &Upstream, cancel: &Can
     }
     tracing::error!("Failed to rewind from healthy primary: {name}");
     RewindOutcome::Failed(failure)
+}
+
+/// Keeps what the data are about to lose, and only then changes them. An error is the outcome of the rewind.
+async fn prepare_data(
+    installation: &Installation,
+    leader: &Upstream,
+    cancel: &CancellationToken,
+) -> Result<(), RewindOutcome> {
+    left_behind::before_rewind(installation, leader, cancel).await?;
+    young_timeline::write_checkpoint(installation, leader, cancel).await
 }
 
 /// The outcome of a `pg_rewind` whose message shows that it is worth repeating.

@@ -15,6 +15,7 @@ use serde_json::json;
 
 use crate::support::postgres;
 pub(crate) use crate::support::postgres::{TIMEOUT, no_cancel};
+use crate::support::prerequisites::postgres_version;
 use crate::support::wait::Wait;
 
 /// A password with every character that could break quoting.
@@ -61,18 +62,27 @@ impl PostgresFixture {
 
     /// A running primary with all users.
     pub(crate) async fn primary(name: &str, settings: &str) -> Self {
-        let node = Self::new(name, |_| {});
-        bootstrap::create(&node.installation, &bootstrap_config(), &no_cancel()).await.unwrap();
-        node.configure(settings);
-        node.start().await;
-        let client = node.client().await;
-        bootstrap::post_bootstrap(&node.installation, &bootstrap_config(), &client, &no_cancel()).await.unwrap();
-        node
+        Self::new(name, |_| {}).into_primary(settings).await
+    }
+
+    /// The same with this major version of PostgreSQL.
+    pub(crate) async fn primary_of(major: u32, name: &str, settings: &str) -> Self {
+        let programs = postgres_version(major).expect("`.ci/setup test` installs it");
+        Self::new(name, |config| config.bin_dir = programs.display().to_string()).into_primary(settings).await
+    }
+
+    async fn into_primary(self, settings: &str) -> Self {
+        bootstrap::create(&self.installation, &bootstrap_config(), &no_cancel()).await.unwrap();
+        self.configure(settings);
+        self.start().await;
+        let client = self.client().await;
+        bootstrap::post_bootstrap(&self.installation, &bootstrap_config(), &client, &no_cancel()).await.unwrap();
+        self
     }
 
     /// A running standby of `source`.
     pub(crate) async fn standby(name: &str, source: &PostgresFixture) -> Self {
-        let node = Self::new(name, |_| {});
+        let node = Self::new(name, |config| config.bin_dir.clone_from(&source.installation.config().bin_dir));
         let plan = ClonePlan { source: Some(source.upstream()), basebackup_only: false };
         clone::clone_from(&node.installation, &plan, &no_cancel()).await.unwrap();
         node.follow(source);

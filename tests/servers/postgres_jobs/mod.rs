@@ -4,6 +4,7 @@
 
 mod fixture;
 mod lost_commits;
+mod young_timeline;
 
 use std::path::Path;
 use std::sync::Arc;

@@ -10,6 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::client::connection::in_time;
 use crate::client::replication::{ConnectionTarget, Replication};
+use crate::data::crash_recovery;
 use crate::installation::{Installation, PgSession};
 use crate::wal::wal_files::{segment_size, segment_timeline};
 use crate::wal::waldump::{self, Transactions};
@@ -138,7 +139,7 @@ impl<'a> Local<'a> {
         history: &[HistoryLine],
         theirs: Timeline,
     ) -> Result<Self, PgError> {
-        let is_standby = matches!(control.cluster_state.as_str(), "shut down in recovery" | "in archive recovery");
+        let is_standby = crash_recovery::is_standby(&control);
         let mut timeline = control.checkpoint_timeline.max(control.min_recovery_timeline);
         if !is_standby && control.cluster_state != "shut down" {
             // It may have crashed between its promotion and the next checkpoint.
