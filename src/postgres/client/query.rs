@@ -48,23 +48,29 @@ const RECEIVER: &str = "(SELECT pg_catalog.json_build_object('pid', a.pid, 'wait
       FROM pg_catalog.pg_stat_wal_receiver v)) \
      FROM pg_catalog.pg_stat_activity a WHERE r.in_recovery AND a.backend_type = 'walreceiver' LIMIT 1)";
 
+/// Whether a checkpoint that began after the last reload is complete. One of an earlier timeline does not count: its
+/// time is that of the last primary's clock. Nor does one in the future: it was made before the clock was set back. On
+/// a standby, all times are those of the primary's clock.
+pub(crate) const CHECKPOINT_AFTER_RELOAD: &str = "CASE WHEN pg_catalog.pg_is_in_recovery() THEN false ELSE (\
+     SELECT checkpoint_time BETWEEN pg_catalog.pg_conf_load_time() AND pg_catalog.now() AND \
+     timeline_id = ('x' || pg_catalog.substr(pg_catalog.pg_walfile_name(\
+     pg_catalog.pg_current_wal_lsn()), 1, 8))::bit(32)::int4 FROM pg_catalog.pg_control_checkpoint()) END";
+
 /// Whether the checkpointer may not have reloaded the settings. It reloads them before each checkpoint, and in the
 /// pauses of a checkpoint that is spread over time, but not while it writes without pauses or syncs files. On an
-/// overloaded server, one checkpoint without pauses follows the other. So the result is also `false` when a checkpoint
-/// that began after the reload is complete. One of an earlier timeline does not count: its time is that of the last
-/// primary's clock. Nor does one in the future: it was made before the clock was set back. On a standby, all times are
-/// those of the primary's clock.
+/// overloaded server, one checkpoint without pauses follows the other; [`CHECKPOINT_AFTER_RELOAD`] covers that.
 ///
-/// Before 14.3, PostgreSQL does not show the pauses, so only waits for the disk count there. A user without
-/// `pg_monitor` does not see the process, and gets `false`.
-const CHECKPOINTER: &str = "CASE WHEN pg_catalog.current_setting('synchronous_standby_names') = '' THEN false \
-     ELSE NOT CASE WHEN r.in_recovery THEN false ELSE (\
-       SELECT checkpoint_time BETWEEN pg_catalog.pg_conf_load_time() AND pg_catalog.now() AND \
-       timeline_id = ('x' || pg_catalog.substr(pg_catalog.pg_walfile_name(\
-       pg_catalog.pg_current_wal_lsn()), 1, 8))::bit(32)::int4 FROM pg_catalog.pg_control_checkpoint()) END AND \
-     EXISTS (SELECT FROM pg_catalog.pg_stat_activity a WHERE a.backend_type = 'checkpointer' AND \
-     CASE WHEN a.wait_event IS NULL THEN pg_catalog.current_setting('server_version_num')::int4 >= 140003 \
-       ELSE a.wait_event NOT IN ('CheckpointerMain', 'CheckpointWriteDelay') END) END";
+/// Before 14.3, PostgreSQL does not show the pauses, so only waits for the disk count here, and `/proc` tells the rest.
+/// A user without `pg_monitor` does not see the process, and gets `false`.
+fn checkpointer_text() -> String {
+    format!(
+        "CASE WHEN pg_catalog.current_setting('synchronous_standby_names') = '' THEN false \
+         ELSE NOT {CHECKPOINT_AFTER_RELOAD} AND \
+         EXISTS (SELECT FROM pg_catalog.pg_stat_activity a WHERE a.backend_type = 'checkpointer' AND \
+         CASE WHEN a.wait_event IS NULL THEN pg_catalog.current_setting('server_version_num')::int4 >= 140003 \
+           ELSE a.wait_event NOT IN ('CheckpointerMain', 'CheckpointWriteDelay') END) END"
+    )
+}
 
 /// The WAL senders that stream, each with the slot that it uses.
 const SENDERS: &str = "(SELECT pg_catalog.json_agg(t ORDER BY t.pid) FROM (SELECT w.*, s.slot_name \
@@ -108,7 +114,7 @@ const HELD_REPLAY: &str = "SELECT s.pid, s.wait_event_type FROM pg_catalog.pg_st
 fn monitor_text(include: MonitorScope) -> String {
     let slots = if include.slots { SLOTS } else { "NULL::json" };
     let [senders, checkpointer, waiting, overdue] = match include.senders {
-        true => [SENDERS, CHECKPOINTER, WAITING, OVERDUE],
+        true => [SENDERS, &checkpointer_text(), WAITING, OVERDUE],
         false => ["NULL::json", "false", "'{}'::text[]", "false"],
     };
     // Only a cycle needs this, and reads both.

@@ -17,24 +17,19 @@ use tokio_postgres::{Client, Error};
 use pgherd_cluster::Monitor;
 
 use crate::client::connection::ConnectionFailure;
+use crate::client::query::CHECKPOINT_AFTER_RELOAD;
 use crate::processes::process::Postmaster;
 use crate::processes::process_tree;
 
 use super::ServerInner;
-
-/// The columns of [`Pauses`]. No row: the session has another value than `$1`, or may not see these processes. Before
-/// 14.3, PostgreSQL does not show the pauses within a checkpoint.
-const PAUSES: &str = "SELECT c.pid, COALESCE(c.wait_event IN ('CheckpointerMain', 'CheckpointWriteDelay'), false), \
-     NOT EXISTS (SELECT FROM pg_catalog.pg_stat_replication w JOIN pg_catalog.pg_stat_activity a USING (pid) \
-       WHERE w.sync_priority > 0 AND COALESCE(a.wait_event_type, '') NOT IN ('Activity', 'Client')) \
-     FROM pg_catalog.pg_stat_activity c WHERE c.backend_type = 'checkpointer' \
-     AND pg_catalog.current_setting('synchronous_standby_names') = $1";
 
 /// What the server shows of its processes.
 #[derive(PartialEq, Eq)]
 struct Pauses {
     /// The checkpointer's process ID.
     checkpointer: i32,
+    /// Before 14.3, PostgreSQL does not show the pauses within a checkpoint. Every moment without a wait counts then,
+    /// unless a whole checkpoint has proved the reload, and only `/proc` tells whether it is a pause.
     does_checkpointer_pause: bool,
     /// The WAL senders of all synchronous standbys.
     do_senders_pause: bool,
@@ -44,6 +39,7 @@ enum Reload {
     Complete,
     Unknown,
     /// The checkpointer shows a pause, but may not have run since the signal: it is stopped, or gets no time.
+    /// Before 14.3, it may also be working.
     CheckpointerIsLate,
 }
 
@@ -59,7 +55,11 @@ pub(super) async fn observe(inner: &ServerInner, postmaster: Postmaster, monitor
     match reload(inner, postmaster, names, deadline).await {
         Ok(Reload::Complete) => inner.known.lock().names_in_force = Some(names.clone()),
         Ok(Reload::Unknown) => {}
-        Ok(Reload::CheckpointerIsLate) | Err(_) => monitor.is_checkpointer_busy = true,
+        Ok(Reload::CheckpointerIsLate) => monitor.is_checkpointer_busy = true,
+        Err(error) => {
+            tracing::info!("it is not known whether the checkpointer has reloaded the settings: {}", error.message());
+            monitor.is_checkpointer_busy = true;
+        }
     }
 }
 
@@ -83,8 +83,17 @@ async fn reload(
     })
 }
 
+/// `None`: the session has other `names`, or may not see these processes.
 async fn pauses(client: &Client, names: String) -> Result<Option<Pauses>, Error> {
-    let rows = client.query_typed(PAUSES, &[(&names, Type::TEXT)]).await?;
+    let query = format!(
+        "SELECT c.pid, COALESCE(c.wait_event IN ('CheckpointerMain', 'CheckpointWriteDelay'), \
+           pg_catalog.current_setting('server_version_num')::int4 < 140003 AND NOT {CHECKPOINT_AFTER_RELOAD}), \
+         NOT EXISTS (SELECT FROM pg_catalog.pg_stat_replication w JOIN pg_catalog.pg_stat_activity a USING (pid) \
+           WHERE w.sync_priority > 0 AND COALESCE(a.wait_event_type, '') NOT IN ('Activity', 'Client')) \
+         FROM pg_catalog.pg_stat_activity c WHERE c.backend_type = 'checkpointer' \
+         AND pg_catalog.current_setting('synchronous_standby_names') = $1"
+    );
+    let rows = client.query_typed(&query, &[(&names, Type::TEXT)]).await?;
     let Some(row) = rows.first() else { return Ok(None) };
     let (checkpointer, does_checkpointer_pause) = (row.try_get(0)?, row.try_get(1)?);
     Ok(Some(Pauses { checkpointer, does_checkpointer_pause, do_senders_pause: row.try_get(2)? }))

@@ -7,6 +7,7 @@ use pgherd::postgres::processes::process_tree;
 use tokio::time::timeout;
 
 use super::fixture::{PostgresFixture, TIMEOUT};
+use crate::support::prerequisites::postgres_version;
 use crate::support::unprivileged::run;
 use crate::support::wait::Wait;
 
@@ -75,5 +76,48 @@ fn names_are_in_force_only_when_checkpointer_and_senders_have_reloaded() {
         }
         assert!(process_tree::signal(sender, Signal::SIGCONT));
         primary.until("the names", |seen| is_in_force(seen, "2 (b,c)")).await;
+    });
+}
+
+/// Before 14.3, a checkpointer within a checkpoint looks the same whether it pauses, works or is stopped.
+#[test]
+fn a_checkpointer_that_is_stopped_within_a_checkpoint_is_late() {
+    run(async {
+        for (major, start_backup) in [(13, "pg_start_backup('', false, false)"), (15, "pg_backup_start('', false)")] {
+            let programs = postgres_version(major).expect("`.ci/setup test` installs it");
+            let node = PostgresFixture::primary("a", |config| config.bin_dir = programs.display().to_string()).await;
+            node.execute("CREATE TABLE t AS SELECT generate_series(1, 200000)").await;
+            let checkpointer = process(&node, "checkpointer").await;
+            let (client, checkpoint) =
+                (node.client().await, format!("SET statement_timeout = 0; SELECT {start_backup}"));
+            let stopped_in_a_pause = async {
+                let pauses = format!(
+                    "SELECT COALESCE(wait_event = 'CheckpointWriteDelay', {major} = 13)::text FROM pg_stat_activity \
+                     WHERE pid = {checkpointer}"
+                );
+                let mut wait = Wait::at_most(TIMEOUT);
+                loop {
+                    assert!(wait.pause().await, "the checkpoint never paused");
+                    assert!(process_tree::signal(checkpointer, Signal::SIGSTOP));
+                    while process_tree::is_stopped(checkpointer) != Some(true) {
+                        tokio::task::yield_now().await;
+                    }
+                    if node.text(&pauses).await == "true" {
+                        break;
+                    }
+                    assert!(process_tree::signal(checkpointer, Signal::SIGCONT));
+                }
+                node.server.set_synchronous_standby_names(Some("b")).await.unwrap();
+                let shows = |seen: &InstanceState| seen.monitor.iter().any(|it| it.synchronous_standby_names == "b");
+                let monitor = node.until("the session's reload", shows).await.monitor.unwrap();
+                assert!(!monitor.are_names_in_force && monitor.is_checkpointer_busy, "{major}: {monitor:?}");
+                assert!(process_tree::signal(checkpointer, Signal::SIGCONT));
+                node.until("the names", |seen| is_in_force(seen, "b")).await;
+            };
+            tokio::select! {
+                ended = client.batch_execute(&checkpoint) => panic!("the checkpoint has ended: {ended:?}"),
+                () = stopped_in_a_pause => {}
+            }
+        }
     });
 }
