@@ -68,7 +68,7 @@ pub(crate) fn refused_declarations(before: &Value, after: &Value) -> Vec<String>
 /// When the changes take effect, one sentence for each kind of change. `cluster` is its name, for the command that
 /// restarts the members. The `unusable` settings are left out, because they do not take effect as written.
 pub(crate) fn effects(cluster: &str, before: &Value, after: &Value, unusable: &[Finding]) -> Vec<String> {
-    let (mut restart, mut at_once, mut extension) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut restart, mut extension) = (Vec::new(), Vec::new());
     // The timing rule is reported at `ttl`, which stays as written.
     let unusable = unusable.iter().filter(|finding| !finding.message.starts_with("Violated the rule"));
     let usable = unusable.fold(after.as_object().cloned().unwrap_or_default(), |document, finding| {
@@ -77,7 +77,9 @@ pub(crate) fn effects(cluster: &str, before: &Value, after: &Value, unusable: &[
     });
     let after = &Value::Object(usable);
     let others = config_change::changes(&without_parameters(before), &without_parameters(after));
-    at_once.extend(others.iter().map(|change| change.name()).filter(|name| name != MEMORY));
+    let others = others.iter().map(|change| change.name()).filter(|name| name != MEMORY);
+    // A commit just after the command may not wait for standbys yet.
+    let (synchronous, mut at_once): (Vec<_>, Vec<_>) = others.partition(|name| name.starts_with("synchronous_"));
     restart.extend((before["postgresql"]["memory"] != after["postgresql"]["memory"]).then(|| MEMORY.to_owned()));
     let changes = with_variants(PARAMETERS).flat_map(|key| {
         let changes = config_change::changes(&postgres_parameters(before, &key), &postgres_parameters(after, &key));
@@ -101,6 +103,10 @@ pub(crate) fn effects(cluster: &str, before: &Value, after: &Value, unusable: &[
     if !extension.is_empty() {
         let names = extension.join(", ");
         sentences.push(format!("Takes effect at once or after a restart, as the extension requires: {names}"));
+    }
+    if !synchronous.is_empty() {
+        let names = synchronous.join(", ");
+        sentences.push(format!("Takes effect when the leader has applied it, usually within seconds: {names}"));
     }
     if !at_once.is_empty() {
         sentences.push(format!("Takes effect at once: {}", at_once.join(", ")));
@@ -322,11 +328,12 @@ mod tests {
         let before = with(json!({"max_connections": 50, "work_mem": "4MB"}));
         assert_eq!(effects("demo", &before, &before), [""; 0]);
         let mut after = with(json!({"max_connections": 60, "pg_stat_statements.max": 9, "autovacuum_max_workers": 4}));
-        (after["ttl"], after["tll"]) = (json!(40), json!(1));
+        (after["ttl"], after["tll"], after["synchronous_mode"]) = (json!(40), json!(1), json!("quorum"));
         let expected = [
             "Takes effect after `pgherdctl roll demo`: max_connections, autovacuum_max_workers (from \
              PostgreSQL 18 on: at once)",
             "Takes effect at once or after a restart, as the extension requires: pg_stat_statements.max",
+            "Takes effect when the leader has applied it, usually within seconds: synchronous_mode",
             "Takes effect at once: ttl, work_mem",
         ];
         assert_eq!(effects("demo", &before, &after), expected);
