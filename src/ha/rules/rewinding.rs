@@ -169,7 +169,11 @@ fn leave_duplicate_timeline(cx: &mut Context<'_>) -> RuleResult {
     let Some((source, _)) = super::empty_data_dir::clone_source(cx, false) else {
         return Flow::end(Line::DuplicateTimeline);
     };
-    remove_data_dir(cx, why, Some(source))
+    remove_data_dir(
+        cx,
+        &format!("two leaders have created the same timeline with different WAL, and {why}"),
+        Some(source),
+    )
 }
 
 /// After a failed rewind the data are cloned again, if that is configured and possible. Otherwise the server stays

@@ -19,6 +19,7 @@ fn a_member_on_a_duplicate_timeline_does_not_follow() {
     assert_eq!(task_of(&decision), None);
     let removes = down.with(|seen| seen.node.remove_on_divergence = true).play(&[source_answers]);
     assert!(removes.steps.contains(&Step::RemoveDataDir));
+    assert!(removes.notes.iter().any(|note| note.text.contains("same timeline")), "{:?}", removes.notes);
     // The member that created the timeline is a valid leader on it.
     let owner = |memory: &mut Memory| memory.cluster.timeline_owner = Some((Timeline(2), "b".into()));
     let same = scenario("a", twin(cluster())).running(false).with(on_two).remembering(owner).play(&[follows]);

@@ -9,6 +9,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::{debug, warn};
 
 use crate::ports::Ports;
+use pgherd_answers::view::counted;
 use pgherd_cluster::{Cause, History, HistoryLine, LeaderChange, MemberName, PROMOTED, Timeline};
 use pgherd_dcs::update_operations;
 use pgherd_ha::Observation;
@@ -81,8 +82,9 @@ impl Search {
                 continue;
             }
             let HistoryLine { timeline, switch, .. } = fork;
+            let count = counted(commits, "commit");
             warn!(
-                "timeline {next} lacks {commits} commits that the archive has after {switch} of timeline {timeline}; \
+                "timeline {next} lacks {count} that the archive has after {switch} of timeline {timeline}; \
                  `pgherdctl clone` with `--timeline {timeline} --to-end` prints the settings for a cluster with them"
             );
             let recorded = update_operations(&*dcs, |operations| {
