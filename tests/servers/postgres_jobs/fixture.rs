@@ -65,7 +65,7 @@ impl PostgresFixture {
         Self::new(name, |_| {}).into_primary(settings).await
     }
 
-    /// The same with this major version of PostgreSQL.
+    /// A running primary that has this major version of PostgreSQL.
     pub(crate) async fn primary_of(major: u32, name: &str, settings: &str) -> Self {
         let programs = postgres_version(major).expect("`.ci/setup test` installs it");
         Self::new(name, |config| config.bin_dir = programs.display().to_string()).into_primary(settings).await

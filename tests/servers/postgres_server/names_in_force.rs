@@ -21,6 +21,18 @@ async fn process(node: &PostgresFixture, kind: &str) -> i32 {
     node.text(&format!("SELECT pid::text FROM pg_stat_activity WHERE backend_type = '{kind}'")).await.parse().unwrap()
 }
 
+/// Stops a process, and leaves it stopped if its wait event then meets the condition.
+async fn stop_if(node: &PostgresFixture, pid: i32, condition: &str) -> bool {
+    assert!(process_tree::signal(pid, Signal::SIGSTOP));
+    while process_tree::is_stopped(pid) != Some(true) {
+        tokio::task::yield_now().await;
+    }
+    let query = format!("SELECT COALESCE({condition}, false)::text FROM pg_stat_activity WHERE pid = {pid}");
+    let is_met = node.text(&query).await == "true";
+    assert!(is_met || process_tree::signal(pid, Signal::SIGCONT));
+    is_met
+}
+
 #[test]
 fn names_are_in_force_only_when_checkpointer_and_senders_have_reloaded() {
     run(async {
@@ -57,17 +69,11 @@ fn names_are_in_force_only_when_checkpointer_and_senders_have_reloaded() {
         primary.until("the names", |seen| is_in_force(seen, "b")).await;
         let (sender, mut wait) = (process(&primary, "walsender").await, Wait::at_most(TIMEOUT));
         let load = "SET synchronous_commit = off; SELECT pg_logical_emit_message(true, '', repeat('x', 4000000))";
-        let is_working = format!("SELECT (wait_event IS NULL)::text FROM pg_stat_activity WHERE pid = {sender}");
         loop {
             primary.execute(load).await;
-            assert!(process_tree::signal(sender, Signal::SIGSTOP));
-            while process_tree::is_stopped(sender) != Some(true) {
-                tokio::task::yield_now().await;
-            }
-            if primary.text(&is_working).await == "true" {
+            if stop_if(&primary, sender, "wait_event IS NULL").await {
                 break;
             }
-            assert!(process_tree::signal(sender, Signal::SIGCONT));
             assert!(wait.pause().await, "the WAL sender was never seen working");
         }
         primary.server.set_synchronous_standby_names(Some("2 (b,c)")).await.unwrap();
@@ -83,7 +89,10 @@ fn names_are_in_force_only_when_checkpointer_and_senders_have_reloaded() {
 #[test]
 fn a_checkpointer_that_is_stopped_within_a_checkpoint_is_late() {
     run(async {
-        for (major, start_backup) in [(13, "pg_start_backup('', false, false)"), (15, "pg_backup_start('', false)")] {
+        for (major, start_backup, pause) in [
+            (13, "pg_start_backup('', false, false)", "wait_event IS NULL"),
+            (15, "pg_backup_start('', false)", "wait_event = 'CheckpointWriteDelay'"),
+        ] {
             let programs = postgres_version(major).expect("`.ci/setup test` installs it");
             let node = PostgresFixture::primary("a", |config| config.bin_dir = programs.display().to_string()).await;
             node.execute("CREATE TABLE t AS SELECT generate_series(1, 200000)").await;
@@ -91,21 +100,9 @@ fn a_checkpointer_that_is_stopped_within_a_checkpoint_is_late() {
             let (client, checkpoint) =
                 (node.client().await, format!("SET statement_timeout = 0; SELECT {start_backup}"));
             let stopped_in_a_pause = async {
-                let pauses = format!(
-                    "SELECT COALESCE(wait_event = 'CheckpointWriteDelay', {major} = 13)::text FROM pg_stat_activity \
-                     WHERE pid = {checkpointer}"
-                );
                 let mut wait = Wait::at_most(TIMEOUT);
-                loop {
+                while !stop_if(&node, checkpointer, pause).await {
                     assert!(wait.pause().await, "the checkpoint never paused");
-                    assert!(process_tree::signal(checkpointer, Signal::SIGSTOP));
-                    while process_tree::is_stopped(checkpointer) != Some(true) {
-                        tokio::task::yield_now().await;
-                    }
-                    if node.text(&pauses).await == "true" {
-                        break;
-                    }
-                    assert!(process_tree::signal(checkpointer, Signal::SIGCONT));
                 }
                 node.server.set_synchronous_standby_names(Some("b")).await.unwrap();
                 let shows = |seen: &InstanceState| seen.monitor.iter().any(|it| it.synchronous_standby_names == "b");
