@@ -81,13 +81,15 @@ pub(super) fn candidates(cx: &mut Context<'_>, present: &StandbyNames) -> Vec<Ca
     found
 }
 
-/// The position of a standby that commits wait for.
+/// The position of a standby that commits wait for. A standby that reports more than was sent to it has the WAL of
+/// another primary, and would confirm commits that it lacks.
 pub(super) fn position(monitor: &Monitor, sender: &WalSender) -> Option<Lsn> {
-    match monitor.synchronous_commit.as_str() {
+    let position = match monitor.synchronous_commit.as_str() {
         "remote_apply" => sender.replay_lsn,
         "remote_write" => sender.write_lsn,
         _ => sender.flush_lsn,
-    }
+    };
+    position.filter(|position| sender.sent_lsn.is_none_or(|sent| *position <= sent))
 }
 
 /// The streaming standbys that may be synchronous, best first.

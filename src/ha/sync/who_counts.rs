@@ -235,6 +235,19 @@ fn a_standby_that_has_reported_no_position_yet_is_polled() {
     }
 }
 
+/// It has streamed from a lost primary whose timeline had the same number.
+#[test]
+fn a_standby_with_more_wal_than_it_was_sent_does_not_count() {
+    for (mode, (sent, counts)) in MODES.into_iter().flat_map(|mode| [(mode, (999, false)), (mode, (1000, true))]) {
+        let mut it = scenario("a", ClusterBuilder::new(&["a", "b"]).build()).running(true);
+        (it.seen.settings.synchronous_mode, it.seen.done.renewal) = (mode, Some(LockOutcome::Kept));
+        monitor(&mut it).senders = vec![WalSender { sent_lsn: Some(Lsn(sent)), ..sender("b", Some("b")) }];
+        run(&mut it, 10);
+        let is_named = monitor(&mut it).synchronous_standby_names.contains('b');
+        assert_eq!((is_named, voters(&it) == ["b"]), (counts, counts), "{mode:?}, {sent}");
+    }
+}
+
 #[test]
 fn the_leader_says_that_its_checkpointer_keeps_commits_from_waiting() {
     for mode in MODES {
