@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::lsn::Lsn;
+use super::timeline::Timeline;
 
 /// What the leader last published about itself.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -20,4 +21,7 @@ pub struct Status {
     /// The site of the last leader that had one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub current_site: Option<String>,
+    /// The highest timeline that a leader has begun, or is about to begin. Patroni does not write it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub timeline: Option<Timeline>,
 }

@@ -16,7 +16,9 @@ impl Observation {
         let Some(view) = self.view.edit() else { return };
         match step {
             Step::RenewLeader(None) => {}
-            Step::RenewLeader(Some(status)) | Step::WriteStatus(status) => view.status = status.clone(),
+            Step::RenewLeader(Some(status)) | Step::WriteStatus(status) | Step::ClaimTimeline(status) => {
+                view.status = status.clone();
+            }
             Step::ReleaseLeader(_) => view.leader = None,
             Step::RaceInitialize(text) if has_initialize => view.initialize = Some(text.clone()),
             Step::SetInitialize(text) => view.initialize = Some(text.clone()),

@@ -83,6 +83,8 @@ pub enum Step {
     ActivateWatchdog,
     /// Write `status`.
     WriteStatus(Status),
+    /// Write `status` with the timeline of the promotion that follows. This step must succeed.
+    ClaimTimeline(Status),
     /// Create `initialize`; outcome in `done.initialize`.
     RaceInitialize(String),
     /// Write `initialize`.
@@ -262,6 +264,7 @@ impl Step {
             | Self::Callback { .. } => Importance::Minor,
             Self::AcquireLeader
             | Self::TakeLeader
+            | Self::ClaimTimeline(_)
             | Self::ReleaseLeader(_)
             | Self::Resign(_)
             | Self::ActivateWatchdog

@@ -63,6 +63,7 @@ impl Step {
             Self::RenewLeader(_)
             | Self::ActivateWatchdog
             | Self::WriteStatus(_)
+            | Self::ClaimTimeline(_)
             | Self::RaceInitialize(_)
             | Self::SetInitialize(_)
             | Self::CancelInitialize

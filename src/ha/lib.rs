@@ -53,6 +53,7 @@ mod returning;
 mod sites;
 mod slots;
 mod stray_clients;
+mod timeline_claim;
 mod timeline_owner;
 mod update_memory;
 mod watchdog;

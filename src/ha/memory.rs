@@ -207,6 +207,9 @@ pub struct PromotionMemory {
     pub is_checkpoint_done: bool,
     /// A promotion was ordered, and it has not been decided yet whether the new primary starts a new WAL segment.
     pub may_switch_wal: bool,
+    /// The timeline that this member has claimed since it took the leader key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub claimed_timeline: Option<Timeline>,
     /// When the last promotion has ended, monotonic.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ended_ms: Option<u64>,

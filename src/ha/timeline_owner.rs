@@ -1,5 +1,6 @@
-//! Who has created a timeline. Two members that cannot reach each other may promote to the same number, and PostgreSQL
-//! identifies a timeline only by its number: neither positions nor `pg_rewind` tell the two apart.
+//! Who has created a timeline. Two members may promote to the same number if one of them ignores
+//! [claims](crate::timeline_claim), or if the DCS has lost its keys. PostgreSQL identifies a timeline only by its
+//! number: neither positions nor `pg_rewind` tell the two apart.
 //!
 //! `/history` names the creators of the timelines in the leader's WAL. Until it does, a member's key says it.
 

@@ -26,6 +26,7 @@ pub(super) fn update_memory(cx: &mut Context<'_>) {
     }
     server(cx);
     unhealthy_leader::update(cx);
+    super::timeline_claim::update(cx);
     super::timeline_owner::update(cx);
     leader_change::update(cx);
     recency::update(cx);

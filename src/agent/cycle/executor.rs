@@ -160,6 +160,7 @@ impl Executor {
                 seen.done.sites = Some(self.replace_config(document, *expected).await)
             }
             Step::WriteStatus(status) => self.write(seen, step, dcs.write_status(status)).await,
+            Step::ClaimTimeline(status) => dcs.write_status(status).await.map(|()| seen.apply_write(step, None))?,
             Step::BlankFailover(expected) => self.blank_failover(seen, step, *expected).await,
             Step::KeepFailoverCandidate { candidate, scheduled_at, expected } => {
                 self.keep_candidate(candidate, scheduled_at.as_deref(), *expected).await;

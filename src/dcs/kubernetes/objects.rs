@@ -175,7 +175,7 @@ impl StateDocument {
         };
         match self {
             Self::Leader => {
-                let status = fields(&["optime", "slots", "retain_slots", "current_site"]);
+                let status = fields(&STATUS_FIELDS);
                 let status = (!status.is_empty()).then(|| ("status", write::object(&status)));
                 status.into_iter().chain(text("failsafe")).collect()
             }
@@ -368,6 +368,9 @@ pub(super) fn annotation(name: &str, value: Option<Vec<u8>>) -> Annotations {
     Map::from_iter([(name.to_owned(), value.map_or(Value::Null, text))])
 }
 
+/// The fields of `status`.
+const STATUS_FIELDS: [&str; 5] = ["optime", "slots", "retain_slots", "current_site", "timeline"];
+
 /// The annotations of `status`, one for each field. Absent fields are removed.
 pub(super) fn status(status: &Status) -> Annotations {
     let written: Map<String, Value> = serde_json::from_slice(&write::status(status)).unwrap_or_default();
@@ -381,7 +384,7 @@ pub(super) fn status(status: &Status) -> Annotations {
             },
         )
     };
-    ["optime", "slots", "retain_slots", "current_site"].map(field).into_iter().collect()
+    STATUS_FIELDS.map(field).into_iter().collect()
 }
 
 /// The annotations of `failover`. Absent fields are removed. Patroni 4.2 takes a `site` that is left over for a
@@ -472,6 +475,7 @@ mod tests {
             retain_slots: Some(vec!["a".into()]),
             slots: None,
             current_site: Some("dc1".into()),
+            timeline: Some(pgherd_cluster::Timeline(7)),
         };
         let request = FailoverKey { candidate: Some("b".into()), ..FailoverKey::default() };
         let standbys = SyncState { leader: Some("a".into()), quorum: 1, voters: vec!["b".into()], version: None };

@@ -9,7 +9,7 @@ use jiff::fmt::temporal::Pieces;
 use serde_json::{Map, Value};
 
 use pgherd_cluster::tags::is_truthy;
-use pgherd_cluster::{ConfigKey, FailoverKey, History, Lsn, MemberName, Status, SyncState, Version};
+use pgherd_cluster::{ConfigKey, FailoverKey, History, Lsn, MemberName, Status, SyncState, Timeline, Version};
 
 fn json(value: &[u8]) -> Option<Value> {
     serde_json::from_slice(value).ok()
@@ -83,6 +83,7 @@ pub fn status(value: &[u8]) -> Status {
         slots: map.get("slots").and_then(slots),
         retain_slots: map.get("retain_slots").and_then(retain_slots),
         current_site: site(map.get("current_site")),
+        timeline: map.get("timeline").and_then(timeline),
     }
 }
 
@@ -98,6 +99,11 @@ fn lsn(value: &Value) -> Option<Lsn> {
         Value::String(text) => text.trim().parse().ok().map(Lsn),
         _ => None,
     }
+}
+
+/// A number, which is text in an annotation of Kubernetes.
+fn timeline(value: &Value) -> Option<Timeline> {
+    u32::try_from(unpacked(value)?.as_u64()?).ok().filter(|number| *number > 0).map(Timeline)
 }
 
 fn unpacked(value: &Value) -> Option<Value> {

@@ -159,6 +159,7 @@ fn status_is_read_in_all_formats() {
     let packed = r#"{"optime":1,"slots":"{\"a\":5}","retain_slots":"[\"a\",\"b\"]"}"#;
     let expected = Status {
         current_site: None,
+        timeline: None,
         optime: Some(Lsn(1)),
         slots: Some(BTreeMap::from([("a".to_owned(), Lsn(5))])),
         retain_slots: Some(vec!["a".to_owned(), "b".to_owned()]),
@@ -302,7 +303,7 @@ proptest! {
         slots in prop::option::of(prop::collection::btree_map("[a-z_]{1,5}", any::<u64>().prop_map(Lsn), 1..4)),
         retain_slots in prop::option::of(prop::collection::vec("[a-z_]{1,5}", 1..4)),
     ) {
-        let status = Status { optime: Some(Lsn(optime)), slots, retain_slots, current_site: None };
+        let status = Status { optime: Some(Lsn(optime)), slots, retain_slots, ..Status::default() };
         prop_assert_eq!(read::status(&write::status(&status)), status);
     }
 

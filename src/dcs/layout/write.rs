@@ -27,6 +27,7 @@ pub fn status(status: &Status) -> Vec<u8> {
         map.insert("retain_slots".to_owned(), names.clone().into());
     }
     map.extend(status.current_site.as_deref().map(|site| ("current_site".to_owned(), site.into())));
+    map.extend(status.timeline.map(|timeline| ("timeline".to_owned(), timeline.0.into())));
     ascii_json(&map)
 }
 

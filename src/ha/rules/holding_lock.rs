@@ -12,11 +12,8 @@ use crate::memory::DemoteMode;
 use crate::observation::LockOutcome;
 use crate::reason::{Line, Reason};
 use crate::watchdog::{WatchdogBlock, arm_watchdog};
-use crate::{archive_need, leader_change, requests, slots, sync};
-use pgherd_cluster::{ClusterView, Member, MemberName, MemberReport, Role, Timeline, as_ms};
-
-/// How many timelines may have been created without a member that is promoted now.
-const MAX_RESERVED_TIMELINES: u32 = 1_000;
+use crate::{archive_need, leader_change, requests, slots, sync, timeline_claim};
+use pgherd_cluster::{ClusterView, MemberName, Role, Timeline, as_ms};
 
 /// Decides while this member holds the leader key.
 pub(crate) fn holding_lock(cx: &mut Context<'_>, view: &ClusterView) -> RuleResult {
@@ -195,7 +192,7 @@ pub(crate) fn enforce_primary(
     leader_change::promoted_again(cx, view);
     slots::warn_unready(cx);
     let limit_ms = as_ms(cx.settings().loop_wait);
-    let reserved_timelines = reserved_timelines(cx);
+    let reserved_timelines = timeline_claim::claim(cx, view, super::two_sites::highest_timeline(cx));
     cx.memory.promotion.is_refused = false;
     cx.memory.promotion.may_switch_wal = true;
     archive_need::announce(cx, view);
@@ -231,21 +228,6 @@ fn watchdog(cx: &mut Context<'_>) -> RuleResult {
             Flow::end(Line::NotPromotingWithoutWatchdog)
         }
     }
-}
-
-/// Timelines above the local one that exist in the cluster. A primary that this member never saw may have created one,
-/// and its data directory will return: a second timeline of the same number could not be distinguished from it.
-fn reserved_timelines(cx: &Context<'_>) -> Vec<Timeline> {
-    let Some(view) = cx.view() else { return Vec::new() };
-    let members = || view.members.iter().chain(cx.memory.cluster.members.values());
-    // The archive may not answer during the promotion.
-    let foreign = members().filter_map(|member| MemberReport::of(&member.data).archiving?.foreign_timeline);
-    let highest = members().filter_map(Member::timeline).chain(foreign).chain(view.timeline()).max();
-    let Some(own) = cx.timeline() else { return Vec::new() };
-    // A larger difference is not plausible: the published value is wrong.
-    let is_plausible = |highest: &Timeline| highest.0.saturating_sub(own.0) <= MAX_RESERVED_TIMELINES;
-    let highest = [highest, super::two_sites::highest_timeline(cx)].into_iter().flatten().filter(is_plausible).max();
-    (own.0 + 1..=highest.unwrap_or(own).0).map(Timeline).collect()
 }
 
 /// Other members can rewind from this one when the control file contains the new timeline; a checkpoint writes it.

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use crate::context::Context;
 use crate::departure;
 use crate::observation::Observation;
+use crate::timeline_claim;
 use pgherd_cluster::{ClusterView, Lsn, Status, as_ms};
 
 /// The status to publish after a renewal, if it differs from the one in the DCS.
@@ -15,7 +16,8 @@ pub(crate) fn status(cx: &mut Context<'_>) -> Option<Status> {
     let keeps = !cx.settings().member_slots_ttl.is_zero();
     let retain = if keeps { retain(cx, view, &slots) } else { None };
     let current_site = cx.seen.node.site.clone().or_else(|| view.status.current_site.clone());
-    let status = Status { optime: Some(position), slots: Some(slots), retain_slots: retain, current_site };
+    let timeline = timeline_claim::highest(cx, view);
+    let status = Status { optime: Some(position), slots: Some(slots), retain_slots: retain, current_site, timeline };
     (status != view.status).then_some(status)
 }
 

@@ -27,13 +27,48 @@ fn a_promotion_skips_timelines_of_other_members() {
     for cluster in [
         cluster().with(|view| view.history = Some(pgherd_cluster::History { raw: history })),
         cluster().member_field("a", "archiving", json!(archiving.published())),
+        cluster().with(|view| view.status.timeline = Some(Timeline(3))),
     ] {
         let decision = scenario("b", cluster.unlocked().build()).running(false).play(&[dead_leader, acquired]);
         let Some(Task::Promote { reserved_timelines, .. }) = task_of(&decision) else {
             panic!("no promotion: {}", decision.reason)
         };
         assert_eq!(reserved_timelines, &[Timeline(2), Timeline(3)]);
+        assert_eq!(claim_of(&decision), Some(4));
     }
+}
+
+/// The timeline that is written before the task begins.
+fn claim_of(decision: &Decision) -> Option<u32> {
+    let mut before = decision.steps.iter().take_while(|step| !matches!(step, Step::Begin(_)));
+    before.find_map(|step| if let Step::ClaimTimeline(status) = step { Some(status.timeline?.0) } else { None })
+}
+
+#[test]
+fn only_the_claim_of_another_promotion_is_skipped() {
+    for (what, published, remembered, is_promoting, claim) in [
+        ("no claim", None, None, false, 2),
+        ("the claim of another member", Some(2), None, false, 3),
+        ("a repeated promotion", Some(2), Some(2), false, 2),
+        ("a repeated promotion that skips a number", Some(3), Some(3), false, 3),
+        ("the promotion of the previous agent", Some(2), None, true, 2),
+        ("a claim that was not written", Some(2), Some(3), false, 3),
+        ("a damaged value", Some(u32::MAX), None, false, 2),
+    ] {
+        let view = cluster().leader("b").with(|view| view.status.timeline = published.map(Timeline)).build();
+        let mut holder = scenario("b", view).running(false).with(|seen| seen.instance.is_promoting = is_promoting);
+        (holder.memory.race.has_won, holder.memory.promotion.claimed_timeline) = (true, remembered.map(Timeline));
+        let decision = holder.play_holder();
+        assert_eq!(claim_of(&decision), Some(claim), "{what}: {}", decision.reason);
+    }
+}
+
+#[test]
+fn a_claim_from_before_the_leader_key_may_be_that_of_another_member() {
+    let view = cluster().unlocked().with(|view| view.status.timeline = Some(Timeline(2))).build();
+    let mut standby = scenario("b", view).running(false);
+    standby.memory.promotion.claimed_timeline = Some(Timeline(2));
+    assert_eq!(claim_of(&standby.play(&[dead_leader, acquired])), Some(3));
 }
 
 #[test]

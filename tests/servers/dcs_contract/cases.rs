@@ -47,6 +47,7 @@ pub(crate) async fn documents_are_returned_as_written(cluster: &TestCluster) {
     let config = object(json!({"ttl": 30, "postgresql": {"parameters": {"max_connections": 100}}, "x": "é"}));
     let status = Status {
         current_site: Some("dc1".to_owned()),
+        timeline: Some(pgherd::cluster::Timeline(7)),
         optime: Some(Lsn(67394040)),
         slots: Some(BTreeMap::from([("a".to_owned(), Lsn(5))])),
         retain_slots: Some(vec!["a".to_owned()]),

@@ -26,3 +26,4 @@ mod stale_dcs;
 mod stop;
 mod stuck;
 mod termination;
+mod unseen_timeline;
