@@ -196,9 +196,7 @@ impl Executor {
             Step::ExpectFromArchive(need) => postgres.expect_from_archive(*need),
             Step::SyncSlots(sync) => with_time_limit("slots", postgres.sync_slots(sync)).await,
             Step::UpdateSlotCopies(update) => postgres.update_slot_copies(update),
-            Step::ForceFeedback(on) => {
-                with_time_limit("hot_standby_feedback", postgres.force_hot_standby_feedback(*on)).await
-            }
+            Step::ForceFeedback(on) => self.force_feedback(*on).await,
             Step::Checkpoint => self.jobs.checkpoint(),
             Step::SwitchWal => self.jobs.switch_wal(),
             Step::Callback { event, role } => postgres.callback(*event, *role),
@@ -213,6 +211,10 @@ impl Executor {
             Step::Exit { message, keep_server } => self.exit(message.clone(), *keep_server),
         }
         Ok(())
+    }
+
+    async fn force_feedback(&self, on: bool) {
+        with_time_limit("hot_standby_feedback", self.ports.postgres.force_hot_standby_feedback(on)).await;
     }
 
     /// Returns whether the DCS has confirmed the write.
