@@ -111,8 +111,11 @@ impl NodeStatus {
     pub fn as_peer(&self) -> PeerAnswer {
         // Old members publish `wal` instead of `xlog`.
         let tags = self.data.get("tags").and_then(Value::as_object).cloned().map(Tags).unwrap_or_default();
-        let Some(wal) = ["wal", "xlog"].iter().find_map(|key| self.data.get(*key)?.as_object()) else {
-            return match WalOnDisk::of(&self.data).filter(|wal| wal.returns) {
+        let positions = ["wal", "xlog"].iter().find_map(|key| self.data.get(*key)?.as_object());
+        // A standby that still replays its own WAL has more than these positions, so they must not count as a vote.
+        let on_disk = WalOnDisk::of(&self.data);
+        let Some(wal) = positions.filter(|_| on_disk.is_none()) else {
+            return match on_disk.filter(|wal| wal.returns) {
                 Some(wal) => PeerAnswer::Returning { wal, tags },
                 None => PeerAnswer::Unreachable("the answer has no WAL position".to_owned()),
             };
@@ -590,8 +593,8 @@ mod tests {
         assert_eq!((wal.end, wal.timeline, tags.nofailover()), (Some(Lsn(70)), Some(Timeline(2)), false));
         let stays_down = json!({"state": "stopped", "wal_on_disk": {"end": 70, "timeline": 2}});
         assert!(matches!(peer(stays_down), PeerAnswer::Unreachable(_)));
-        let runs = json!({"role": "replica", "xlog": {"replayed_location": 5}, "wal_on_disk": {"returns": true}});
-        assert!(matches!(peer(runs), PeerAnswer::Answered { .. }));
+        let replays = json!({"role": "replica", "xlog": {"replayed_location": 5}, "wal_on_disk": {"returns": true}});
+        assert!(matches!(peer(replays), PeerAnswer::Returning { .. }));
     }
 
     #[test]

@@ -250,7 +250,7 @@ pub struct NodeFacts {
     /// The replication slots that this leader keeps for absent members, and when it last saw each member, in seconds
     /// since the epoch. A leader sees them from the beginning of its leadership at the earliest.
     pub absent: BTreeMap<String, i64>,
-    /// The WAL of a server that accepts no connections.
+    /// The WAL of a server that accepts no connections, or has not replayed it yet.
     pub wal_on_disk: Option<WalOnDisk>,
     /// When the DCS was last read, in seconds since the epoch; 0: never.
     pub dcs_last_seen: i64,

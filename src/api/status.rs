@@ -4,7 +4,7 @@ use serde_json::{Map, Value, json};
 
 use pgherd_cluster::copying::COPYING;
 use pgherd_cluster::member::{CONNECTING_SINCE, PGHERD_VERSION};
-use pgherd_cluster::wal_on_disk::WAL_ON_DISK;
+use pgherd_cluster::wal_on_disk::{WAL_ON_DISK, WalOnDisk};
 use pgherd_cluster::{COMPATIBLE_VERSION, VERSION};
 use pgherd_cluster::{ClusterView, Lag, Lsn, Member, PostgresState, Role};
 use pgherd_config::{Dynamic, SynchronousMode};
@@ -146,7 +146,7 @@ impl StatusSnapshot<'_> {
                 put("logger_records_lost", lost.into());
             }
         }
-        if let Some(wal) = facts.wal_on_disk.filter(|_| self.live.is_none()) {
+        if let Some(wal) = facts.wal_on_disk.filter(|wal| self.live.is_none_or(|live| is_replaying(live, wal))) {
             put(WAL_ON_DISK, json!(wal));
         }
         if !facts.files.certificates.is_empty() {
@@ -171,6 +171,11 @@ fn xlog(live: &LiveStatus) -> Value {
         "replayed_timestamp": live.replayed_timestamp,
         "paused": live.is_replay_paused,
     })
+}
+
+/// Whether this is a standby that has not replayed the WAL which it had before its start.
+fn is_replaying(live: &LiveStatus, wal: &WalOnDisk) -> bool {
+    live.in_recovery && live.latest_end_lsn.is_none() && wal.may_exceed(live.received.max(live.replayed))
 }
 
 /// The queue length of the log is only shown above this number of lines.

@@ -349,7 +349,8 @@ pub struct InstanceState {
     pub monitor: Option<Monitor>,
     /// The control file; read while the server is down.
     pub control: Option<ControlData>,
-    /// The WAL of a server that accepts no connections. `None`: it accepts them, or there are no complete data.
+    /// The WAL of a server that accepts no connections, or of a standby that has not replayed it since its start.
+    /// `None`: the server knows its position, or there are no complete data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wal_on_disk: Option<WalOnDisk>,
     /// The commits that the last rewind has removed.

@@ -2,7 +2,7 @@
 //!
 //! After a power failure, the member with the most rows may be the one whose server needs longest to start. Its agent
 //! knows the end of its WAL without the server, so that the other members can wait for it instead of discarding these
-//! rows.
+//! rows. The same holds for a standby that accepts connections already, but still replays the WAL that it had.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -15,7 +15,11 @@ use super::view::ClusterView;
 /// The field of a member's value, and of `GET /patroni`, that contains a [`WalOnDisk`].
 pub const WAL_ON_DISK: &str = "wal_on_disk";
 
-/// The WAL of a server that does not accept connections.
+/// The size of a page of the WAL, and of the header of a segment's first page, in bytes.
+const PAGE: u64 = 8192;
+const LONGEST_HEADER: u64 = 40;
+
+/// The WAL of a server that does not accept connections, or has not replayed it yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WalOnDisk {
     /// The end of the last complete record; `None`: not known, or not yet.
@@ -30,10 +34,16 @@ pub struct WalOnDisk {
 }
 
 impl WalOnDisk {
-    /// Reads it from a member's value or its `GET /patroni`; `None`: the server accepts connections, there are no data,
+    /// Reads it from a member's value or its `GET /patroni`; `None`: the server knows its position, there are no data,
     /// or the member runs a version that does not publish it.
     pub fn of(data: &Map<String, Value>) -> Option<Self> {
         Self::deserialize(data.get(WAL_ON_DISK)?).ok()
+    }
+
+    /// Whether it may contain records after this position. The header of the next page is no record.
+    pub fn may_exceed(&self, position: Lsn) -> bool {
+        let header = if position.0.is_multiple_of(PAGE) { LONGEST_HEADER } else { 0 };
+        self.end.is_none_or(|end| end.bytes_since(position) > header)
     }
 }
 
@@ -70,6 +80,21 @@ mod tests {
         assert_eq!(of_a(1500, 2), [Some(500), None, None]);
         assert_eq!(of_a(1000, 2), [None; 3]);
         assert_eq!(of_a(1500, 1), [None; 3], "an abandoned timeline");
+    }
+
+    #[test]
+    fn only_a_record_exceeds_a_position() {
+        for (end, position, exceeds) in [
+            (None, 100, true),
+            (Some(100), 100, false),
+            (Some(100), 200, false),
+            (Some(140), 100, true),
+            (Some(PAGE + 40), PAGE, false),
+            (Some(PAGE + 48), PAGE, true),
+        ] {
+            let wal = WalOnDisk { end: end.map(Lsn), ..WalOnDisk::default() };
+            assert_eq!(wal.may_exceed(Lsn(position)), exceeds, "{end:?}, {position}");
+        }
     }
 
     #[test]

@@ -5,8 +5,8 @@ use pgherd_cluster::{PostgresState, WalOnDisk};
 use super::memory::{DemoteMode, Memory, RewindState};
 use super::observation::Observation;
 
-/// The WAL of a server that accepts no connections, and whether this member will take part in an election. `None`: it
-/// accepts them, or there are no complete data.
+/// The WAL of a server that does not know its position yet, and whether this member will take part in an election.
+/// `None`: the server knows it, or there are no complete data.
 pub fn wal_on_disk(seen: &Observation, memory: &Memory) -> Option<WalOnDisk> {
     let wal = seen.instance.wal_on_disk?;
     Some(WalOnDisk { returns: returns(seen, memory), ..wal })

@@ -1,11 +1,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::fake::{dynamic, leader_facts, object, recorded_answers, recorded_view};
+use crate::client::NodeStatus;
+use crate::fake::{
+    dynamic, leader_facts, object, primary_live, recorded_answers, recorded_view, replica_facts, standby_live,
+};
 use crate::rest_backend::FileStatus;
 use crate::wire::to_text;
 use pgherd_cluster::MemberReport;
-use pgherd_cluster::{CopyProgress, RestartRequest, ScheduledRestart, SystemId, Tags, Timeline};
+use pgherd_cluster::{CopyProgress, PeerAnswer, RestartRequest, ScheduledRestart, SystemId, Tags, Timeline};
 
 use super::*;
 
@@ -249,4 +252,22 @@ fn metrics_follow_the_status() {
     let page = crate::metrics::render(&stopped);
     assert!(!page.contains("postgres_streaming"));
     assert!(page.contains(&format!("patroni_postgres_state{labels} -1\n")));
+}
+
+#[test]
+fn a_standby_that_replays_its_own_wal_gives_no_position_to_an_election() {
+    let started = LiveStatus { replication_state: None, latest_end_lsn: None, ..standby_live() };
+    for (what, live, end, counts) in [
+        ("it has more WAL", &started, Some(2000), false),
+        ("its WAL is being read", &started, None, false),
+        ("it has caught up since the last cycle", &started, Some(1000), true),
+        ("it streams since the last cycle", &standby_live(), None, true),
+        ("it is a primary", &primary_live(), None, true),
+    ] {
+        let wal = WalOnDisk { end: end.map(Lsn), timeline: None, returns: true };
+        let facts = NodeFacts { wal_on_disk: Some(wal), ..replica_facts() };
+        let snapshot = StatusSnapshot { facts: &facts, live: Some(live), view: None, dynamic: &facts.dynamic };
+        let answer = NodeStatus::parse(&Value::from(snapshot.document()).to_string()).unwrap().as_peer();
+        assert_eq!(matches!(answer, PeerAnswer::Answered { .. }), counts, "{what}: {answer:?}");
+    }
 }

@@ -78,6 +78,8 @@ pub(super) struct ServerFacts {
     pub(super) control: Option<((SystemTime, u64), ControlData)>,
     /// The WAL of the stopped server, with the control data at that time.
     pub(super) wal_on_disk: Option<(ControlData, WalOnDisk)>,
+    /// The end of that WAL is being searched.
+    pub(super) is_reading_wal: bool,
     pub(super) has_rewind_program: Option<(PathBuf, bool)>,
     /// The server has an `archive_command`.
     pub(super) has_archive: bool,

@@ -146,7 +146,7 @@ pub(super) async fn probe(inner: &Arc<ServerInner>, ask: &Probe) -> InstanceStat
         found.control = control(inner, files.control_stamp, deadline).await;
     }
     if found.accepts_connections {
-        inner.known.lock().wal_on_disk = None;
+        found.wal_on_disk = found.monitor.as_ref().and_then(|monitor| wal_on_disk::unreplayed_wal(inner, monitor));
     } else if files.data_dir == DataDir::Present && files.unfinished.is_none() {
         found.wal_on_disk = Some(wal_on_disk::known_wal(inner, found.control.as_ref()));
     }

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use crate::wal::waldump;
-use pgherd_cluster::{ControlData, Lsn, WalOnDisk};
+use pgherd_cluster::{ControlData, Lsn, Monitor, WalOnDisk};
 
 use super::ServerInner;
 
@@ -23,8 +23,20 @@ pub(super) fn known_wal(inner: &ServerInner, control: Option<&ControlData>) -> W
     // Crash recovery changes the control data, but removes no WAL.
     let before = found.filter(|(of, _)| of.checkpoint_timeline == control.checkpoint_timeline).map(|(_, wal)| *wal);
     known.wal_on_disk = Some((control.clone(), before.unwrap_or_default()));
+    known.is_reading_wal = true;
     inner.stopped_wal.notify_one();
     before.unwrap_or_default()
+}
+
+/// The WAL that a standby had before its start, until it has replayed all of it. A standby accepts connections earlier,
+/// and then reports less than it has confirmed to its primary. It asks for a stream only after that WAL.
+pub(super) fn unreplayed_wal(inner: &ServerInner, monitor: &Monitor) -> Option<WalOnDisk> {
+    let mut known = inner.known.lock();
+    let is_reading = known.is_reading_wal;
+    let has_more = |wal: &WalOnDisk| is_reading || (wal.end.is_some() && wal.may_exceed(monitor.replay_lsn));
+    let may_replay = monitor.in_recovery && monitor.receive_lsn == Lsn::ZERO;
+    known.wal_on_disk.take_if(|(_, wal)| !(may_replay && has_more(wal)));
+    known.wal_on_disk.as_ref().map(|(_, wal)| if is_reading { WalOnDisk::default() } else { *wal })
 }
 
 /// Reads the WAL whenever the control data of the stopped server have changed. Runs until the task is dropped.
@@ -35,12 +47,10 @@ pub(super) async fn watch(inner: Arc<ServerInner>) {
             continue;
         };
         let wal = read(&inner, &control).await;
-        let is_news = {
-            let mut known = inner.known.lock();
-            let entry = known.wal_on_disk.as_mut().filter(|(of, _)| *of == control);
-            entry.is_some_and(|(_, known)| std::mem::replace(known, wal) != wal)
-        };
-        if is_news {
+        let mut known = inner.known.lock();
+        if let Some((_, found)) = known.wal_on_disk.as_mut().filter(|(of, _)| *of == control) {
+            *found = wal;
+            known.is_reading_wal = false;
             inner.events.notify_one();
         }
     }

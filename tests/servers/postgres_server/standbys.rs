@@ -261,3 +261,36 @@ fn a_standby_continues_although_the_primary_has_removed_a_segment() {
 fn a_standby_continues_although_the_next_primary_has_removed_a_segment() {
     run(check_skipped_segment(true));
 }
+
+/// Until then, its position is lower than the one that it has confirmed to its primary.
+#[test]
+fn a_standby_reports_its_wal_until_it_has_replayed_it() {
+    run(async {
+        let primary = PostgresFixture::primary("a", |_| {}).await;
+        for (name, delay, statement) in [
+            ("b", "1h", "CREATE TABLE public.b ()"),
+            ("c", "0", "CREATE TABLE public.c ()"),
+            ("d", "0", "CREATE TABLE public.d (); SELECT pg_switch_wal()"),
+        ] {
+            let delayed = |config: &mut PostgresConfig| {
+                config.recovery_conf.insert("recovery_min_apply_delay".into(), delay.into());
+            };
+            let standby = PostgresFixture::standby(name, &primary, delayed).await;
+            primary.execute(statement).await;
+            let written: Lsn = primary.text("SELECT pg_current_wal_flush_lsn()::text").await.parse().unwrap();
+            standby.until("the WAL", |seen| seen.monitor.iter().any(|it| it.receive_lsn >= written)).await;
+            crate::support::postgres::kill(standby.server.installation());
+            standby.until("the control data", |seen| seen.control.is_some()).await;
+            assert_eq!(standby.start(Recovery::Standby(None)).await, StartOutcome::Running);
+            let is_known = |seen: &InstanceState| {
+                let Some(monitor) = &seen.monitor else { return false };
+                assert!(seen.wal_on_disk.is_some() || monitor.position() >= written, "{name}: {monitor:?}");
+                match delay {
+                    "0" => seen.wal_on_disk.is_none(),
+                    _ => monitor.is_delaying && seen.wal_on_disk.is_some_and(|wal| wal.end >= Some(written)),
+                }
+            };
+            standby.until("its position", is_known).await;
+        }
+    });
+}
