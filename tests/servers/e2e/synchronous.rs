@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use crate::e2e::forecast::Prediction;
-use crate::support::harness::{AgentKind, Cluster, Store};
+use crate::support::harness::{AgentKind, Cluster, Store, signal};
 use crate::support::wait::Wait;
 use crate::support::writer::{Writer, assert_nothing_lost};
 
@@ -171,4 +171,30 @@ async fn the_last_synchronous_standby_may_take_over_from_a_leader_without_standb
 #[tokio::test(flavor = "multi_thread")]
 async fn the_last_voter_may_take_over_from_a_leader_without_standbys() {
     last_standby_may_return(json!("quorum")).await;
+}
+
+/// After a crash, a standby accepts connections before it has replayed what it has confirmed. A delay that is longer
+/// than `ttl` makes that moment last for a whole election.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_voter_that_still_replays_elects_no_member_that_lacks_its_commits() {
+    let mut cluster = Cluster::new(Store::Etcd, &OURS, settings(&json!("quorum")));
+    cluster.reconfigure(1, |file| file["postgresql"]["recovery_conf"] = json!({"recovery_min_apply_delay": "35s"}));
+    cluster.start(0);
+    cluster.wait_leader(LONG, |now| now == 0).await;
+    (1..3).for_each(|member| cluster.start(member));
+    let has_voters = async || cluster.etcdctl(&["get", &cluster.key("sync"), "--print-value-only"]).contains("n1,n2");
+    cluster.until("both voters", LONG, has_voters).await;
+    cluster.sql(0, "CREATE TABLE on_all ()").await.unwrap();
+    cluster.until("the first table", LONG, async || cluster.sql(2, "TABLE on_all").await.is_ok()).await;
+    let receiver = cluster.sql(2, "SELECT pid FROM pg_stat_wal_receiver").await.unwrap();
+    let receiver = receiver[0][0].as_deref().unwrap().parse().unwrap();
+    signal(receiver, "STOP");
+    cluster.sql(0, "CREATE TABLE confirmed ()").await.unwrap();
+    (0..3).rev().for_each(|member| cluster.kill_agent(member));
+    signal(receiver, "KILL");
+    (0..3).for_each(|member| cluster.kill_postmaster(member));
+    cluster.expire_leader_key();
+    (1..3).for_each(|member| cluster.start(member));
+    let leader = cluster.wait_leader(2 * LONG, |now| now != 0).await;
+    assert!(cluster.sql(leader, "TABLE confirmed").await.is_ok(), "{}", cluster.dump());
 }
