@@ -80,6 +80,8 @@ pub(super) struct ServerFacts {
     pub(super) wal_on_disk: Option<(ControlData, WalOnDisk)>,
     /// The end of that WAL is being searched.
     pub(super) is_reading_wal: bool,
+    /// This server has replayed the WAL that it had before its start, and has not streamed since.
+    pub(super) has_replayed: Option<Postmaster>,
     pub(super) has_rewind_program: Option<(PathBuf, bool)>,
     /// The server has an `archive_command`.
     pub(super) has_archive: bool,

@@ -24,7 +24,8 @@ use crate::wal::wal_fetch;
 use crate::{Probe, version};
 use pgherd_cluster::faulty_setting::FaultySetting;
 use pgherd_cluster::{
-    ControlData, DataDir, InstanceState, Lsn, PostgresState, SystemId, Timeline, UnfinishedJob, WalSender, as_ms,
+    ControlData, DataDir, InstanceState, Lsn, PostgresState, SystemId, Timeline, UnfinishedJob, WalOnDisk, WalSender,
+    as_ms,
 };
 use pgherd_io::spawn;
 
@@ -145,11 +146,7 @@ pub(super) async fn probe(inner: &Arc<ServerInner>, ask: &Probe) -> InstanceStat
     if files.postmaster.is_none() && files.data_dir == DataDir::Present {
         found.control = control(inner, files.control_stamp, deadline).await;
     }
-    if found.accepts_connections {
-        found.wal_on_disk = found.monitor.as_ref().and_then(|monitor| wal_on_disk::unreplayed_wal(inner, monitor));
-    } else if files.data_dir == DataDir::Present && files.unfinished.is_none() {
-        found.wal_on_disk = Some(wal_on_disk::known_wal(inner, found.control.as_ref()));
-    }
+    found.wal_on_disk = untold_wal(inner, &files, &found, deadline).await;
     found.can_rewind = can_rewind(inner, found.control.as_ref(), &files, deadline).await;
     found.lost_commits = inner.installation.lost_commits();
     found.obstacle = inner.obstacle(files.data_dir == DataDir::Present).or_else(|| files.missing_part.clone());
@@ -178,6 +175,21 @@ pub(super) async fn probe(inner: &Arc<ServerInner>, ask: &Probe) -> InstanceStat
     // At the end, because these durations count up to the observation.
     add_durations(inner, &mut found);
     found
+}
+
+/// The WAL that the server's own position does not show.
+async fn untold_wal(
+    inner: &ServerInner,
+    files: &DataDirFacts,
+    found: &InstanceState,
+    deadline: Instant,
+) -> Option<WalOnDisk> {
+    if found.accepts_connections {
+        let control = control(inner, files.control_stamp, deadline);
+        return wal_on_disk::unreplayed_wal(inner, files.postmaster?, found.monitor.as_ref()?, control).await;
+    }
+    let is_complete = files.data_dir == DataDir::Present && files.unfinished.is_none();
+    is_complete.then(|| wal_on_disk::known_wal(inner, found.control.as_ref()))
 }
 
 /// Adds why the server takes no new connections, although it runs.
@@ -560,7 +572,7 @@ async fn has_next_history(inner: &Arc<ServerInner>, timeline: Timeline, deadline
     timeout_at(deadline.min(Instant::now() + HISTORY_LIMIT), looked).await.ok().flatten().unwrap_or_default()
 }
 
-/// The control data of a stopped server. They are read again only when the file has changed.
+/// The control data. They are read again only when the file has changed.
 async fn control(inner: &ServerInner, stamp: Option<(SystemTime, u64)>, deadline: Instant) -> Option<ControlData> {
     if inner.installation.state().0 == PostgresState::CreatingReplica {
         return None;

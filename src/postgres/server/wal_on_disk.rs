@@ -1,8 +1,9 @@
-//! Finds the end of the WAL of a stopped server in the background, because `pg_waldump` reads all WAL since the last
-//! checkpoint.
+//! Finds the end of the WAL of a server that cannot tell it, in the background, because `pg_waldump` reads all WAL
+//! since the last checkpoint.
 
 use std::sync::Arc;
 
+use crate::processes::process::Postmaster;
 use crate::wal::waldump;
 use pgherd_cluster::{ControlData, Lsn, Monitor, WalOnDisk};
 
@@ -30,13 +31,28 @@ pub(super) fn known_wal(inner: &ServerInner, control: Option<&ControlData>) -> W
 
 /// The WAL that a standby had before its start, until it has replayed all of it. A standby accepts connections earlier,
 /// and then reports less than it has confirmed to its primary. It asks for a stream only after that WAL.
-pub(super) fn unreplayed_wal(inner: &ServerInner, monitor: &Monitor) -> Option<WalOnDisk> {
+///
+/// `control` is read only if no probe has seen the server stopped: it was restarted quickly, or before this agent.
+pub(super) async fn unreplayed_wal(
+    inner: &ServerInner,
+    postmaster: Postmaster,
+    monitor: &Monitor,
+    control: impl Future<Output = Option<ControlData>>,
+) -> Option<WalOnDisk> {
+    let may_replay =
+        monitor.in_recovery && monitor.receive_lsn == Lsn::ZERO && inner.known.lock().has_replayed != Some(postmaster);
+    if may_replay && inner.known.lock().wal_on_disk.is_none() {
+        known_wal(inner, control.await.as_ref());
+    }
     let mut known = inner.known.lock();
-    let is_reading = known.is_reading_wal;
-    let has_more = |wal: &WalOnDisk| is_reading || (wal.end.is_some() && wal.may_exceed(monitor.replay_lsn));
-    let may_replay = monitor.in_recovery && monitor.receive_lsn == Lsn::ZERO;
-    known.wal_on_disk.take_if(|(_, wal)| !(may_replay && has_more(wal)));
-    known.wal_on_disk.as_ref().map(|(_, wal)| if is_reading { WalOnDisk::default() } else { *wal })
+    let wal = known.wal_on_disk.as_ref().map(|(_, wal)| *wal).filter(|_| !known.is_reading_wal);
+    if may_replay && wal.is_none_or(|wal| wal.end.is_some() && wal.may_exceed(monitor.replay_lsn)) {
+        return Some(wal.unwrap_or_default());
+    }
+    known.wal_on_disk = None;
+    // After the crash of a backend, the same postmaster replays again, and has forgotten what it had received.
+    known.has_replayed = (monitor.receive_lsn == Lsn::ZERO).then_some(postmaster);
+    None
 }
 
 /// Reads the WAL whenever the control data of the stopped server have changed. Runs until the task is dropped.

@@ -102,9 +102,10 @@ async fn view(places: &Places, local: &LocalConfig) -> Option<(Arc<ClusterView>,
 }
 
 fn end_of_wal(status: &NodeStatus) -> Option<(Timeline, Lsn)> {
-    let Some(xlog) = status.data.get("xlog") else {
-        return WalOnDisk::of(&status.data).and_then(|wal| wal.timeline.zip(wal.end));
-    };
+    if let Some(wal) = WalOnDisk::of(&status.data) {
+        return wal.timeline.zip(wal.end);
+    }
+    let xlog = status.data.get("xlog")?;
     let end =
         ["location", "received_location", "replayed_location"].iter().filter_map(|key| xlog[key].as_u64()).max()?;
     // A standby that does not stream may not know its timeline.

@@ -291,6 +291,7 @@ fn a_standby_reports_its_wal_until_it_has_replayed_it() {
                 }
             };
             standby.until("its position", is_known).await;
+            standby.second_agent().until("its position, for an agent that has not seen it stopped", is_known).await;
         }
     });
 }
