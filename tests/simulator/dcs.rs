@@ -92,6 +92,11 @@ impl SimDcs {
         })
     }
 
+    /// What the DCS stores of this status.
+    fn stored(&self, status: &Status) -> Status {
+        Status { timeline: status.timeline.filter(|_| !self.servers.state().drops_claims), ..status.clone() }
+    }
+
     /// The connection to the DCS that the member takes for its own.
     fn handle(&self) -> Arc<MemoryHandle> {
         let is_foreign = self.servers.state().dcs_servers[self.index].is_foreign;
@@ -247,6 +252,7 @@ impl Dcs for SimDcs {
     }
 
     async fn write_status(&self, status: &Status) -> Result<(), DcsError> {
+        let status = &self.stored(status);
         forward!(self, write_status(status))
     }
 
@@ -335,7 +341,7 @@ impl Leadership for SimDcs {
         if self.has_only_stale_dcs() && self.sabotage == Some(Sabotage::TrustDcsMinority) {
             return Ok(true);
         }
-        let (handle, status) = (self.handle(), status.cloned());
+        let (handle, status) = (self.handle(), status.map(|status| self.stored(status)));
         let answer = self.send(async move { handle.renew_leader(status.as_ref()).await }).await;
         let mut state = self.servers.state();
         if state.dcs_hangs_after_renewal[self.index] {
@@ -351,7 +357,7 @@ impl Leadership for SimDcs {
     }
 
     async fn release_leader(&self, status: Option<&Status>) -> Result<bool, DcsError> {
-        let (handle, status) = (self.handle(), status.cloned());
+        let (handle, status) = (self.handle(), status.map(|status| self.stored(status)));
         self.send(async move { handle.release_leader(status.as_ref()).await }).await
     }
 

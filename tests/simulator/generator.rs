@@ -56,6 +56,7 @@ async fn play_with(
         seed: rng.seed(),
         joins_late: is_late.then(|| MemberIndex(rng.index(count))),
         lacks_archive: rng.percent(25),
+        drops_claims: seed.is_multiple_of(3),
         has_remote: false,
         may_forget: seed % 4 == 3 || sabotage == Some(Sabotage::TrustMissingKey),
         recovery_bytes: sabotage.is_none().then(|| recovery_bytes(seed)),

@@ -204,8 +204,10 @@ pub(crate) struct SimState {
     pub(crate) pending_commits: Vec<PendingCommit>,
     pub(crate) acknowledged_count: u64,
     /// The servers share a WAL archive, so a promotion chooses a timeline number that no server has used. Without an
-    /// archive, two members that cannot reach each other may choose the same number.
+    /// archive or claims, two members that cannot reach each other may choose the same number.
     pub(crate) has_archive: bool,
+    /// The DCS does not store the claims of timelines.
+    pub(crate) drops_claims: bool,
     /// The files of that archive, in simulations with events for it.
     pub(crate) archive: Option<WalArchive>,
     /// Where the messages of witnesses for each member arrive.
@@ -286,6 +288,7 @@ impl Servers {
                 pending_commits: Vec::new(),
                 acknowledged_count: 0,
                 has_archive: !setup.lacks_archive,
+                drops_claims: setup.drops_claims,
                 archive: None,
                 inboxes: vec![None; n],
                 witness_fault: None,

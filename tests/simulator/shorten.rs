@@ -64,6 +64,7 @@ impl Schedule {
 
     fn simplify(&mut self, message: &str) {
         self.attempt(message, |schedule| schedule.cluster.lacks_archive = false);
+        self.attempt(message, |schedule| schedule.cluster.drops_claims = false);
         self.attempt(message, |schedule| schedule.cluster.joins_late = None);
         self.attempt(message, |schedule| schedule.cluster.members.fill(MemberSetup::default()));
         for at in 0..self.cluster.members.len() {

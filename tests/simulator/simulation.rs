@@ -51,6 +51,9 @@ pub(crate) struct ClusterSetup {
     /// The servers share no WAL archive: see [`SimState::has_archive`](crate::servers::SimState::has_archive).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) lacks_archive: bool,
+    /// `/status` has no timeline, as with leaders of Patroni.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) drops_claims: bool,
     /// There is a remote primary: the cluster is a standby cluster or may become one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_remote: bool,
@@ -77,6 +80,7 @@ impl ClusterSetup {
             seed,
             joins_late: None,
             lacks_archive: false,
+            drops_claims: false,
             has_remote: false,
             may_forget: false,
             recovery_bytes: None,

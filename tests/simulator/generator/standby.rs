@@ -26,6 +26,7 @@ pub(crate) async fn play(seed: u64, sabotage: Option<Sabotage>) -> SimResult<Sim
         seed: own,
         joins_late: None,
         lacks_archive: false,
+        drops_claims: false,
         recovery_bytes: Some(super::recovery_bytes(seed)),
         has_remote: true,
         may_forget: false,

@@ -4,15 +4,14 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::servers::LEADER;
 use crate::simulation::{ClusterSetup, SimResult, Simulation};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// Whether the next promotion takes the same number. `is_claimed`: `false` removes the claim, as if Patroni had been
-/// promoted.
+/// Whether the next promotion takes the same number. `is_claimed`: `false` is a cluster with leaders of Patroni.
 async fn is_reused(mode: &Value, is_claimed: bool) -> SimResult<bool> {
-    let mut sim = Simulation::healthy(ClusterSetup { lacks_archive: true, ..ClusterSetup::plain(3, 5) }).await?;
+    let setup = ClusterSetup { lacks_archive: true, drops_claims: !is_claimed, ..ClusterSetup::plain(3, 5) };
+    let mut sim = Simulation::healthy(setup).await?;
     let mut config = sim.config.clone();
     config.extend(mode.as_object().cloned().unwrap());
     sim.configure(config.into());
@@ -27,12 +26,6 @@ async fn is_reused(mode: &Value, is_claimed: bool) -> SimResult<bool> {
     sim.servers.state().defects[lost].promotion_hangs = false;
     sim.run_until("a timeline", MINUTE, |sim| sim.servers.state().servers[lost].timeline() == 2).await?;
     sim.members[lost].power_off();
-    if !is_claimed {
-        let key = LEADER.replace("leader", "status");
-        let mut status: Value = serde_json::from_str(&sim.store.get(&key).unwrap()).unwrap();
-        assert_eq!(status.as_object_mut().unwrap().remove("timeline"), Some(json!(2)));
-        sim.store.put(&key, status.to_string());
-    }
     let successor =
         |sim: &Simulation| sim.leader().filter(|it| *it != lost && sim.servers.state().servers[*it].timeline() > 1);
     sim.run_until("the next promotion", 2 * MINUTE, |sim| successor(sim).is_some()).await?;
