@@ -8,6 +8,7 @@ use crate::view::{Change, Part, Survey, bytes, in_state};
 use pgherd_api::NodeStatus;
 use pgherd_cluster::addresses::neighbours;
 use pgherd_cluster::etcd_state::EtcdState;
+use pgherd_cluster::wal_on_disk::WAL_ON_DISK;
 use pgherd_cluster::{MemberName, PeerAnswer};
 use pgherd_config::by_role::SettingsRole;
 use pgherd_config::parameters::skips_standbys;
@@ -157,7 +158,9 @@ pub(crate) fn advice(status: &NodeStatus) -> Option<&str> {
 /// Why a member whose agent answers has no WAL position: its server is down or hangs.
 pub fn server_problem(status: &NodeStatus) -> Option<String> {
     let has_none = matches!(status.as_peer(), PeerAnswer::Unreachable(_) | PeerAnswer::Returning { .. });
-    has_none.then(|| match status.state.as_str() {
+    // A standby that replays its own WAL works, and a delayed one does that for long after each start.
+    let is_replaying = ["xlog", WAL_ON_DISK].iter().all(|key| status.data.contains_key(*key));
+    (has_none && !is_replaying).then(|| match status.state.as_str() {
         "unknown" => "its server does not answer".to_owned(),
         state => in_state("its server", state),
     })
@@ -260,6 +263,15 @@ pub(super) mod tests {
             statuses.insert(name.into(), Ok(NodeStatus::parse(&status.to_string()).unwrap()));
         }
         Survey::new("demo", view, statuses)
+    }
+
+    #[test]
+    fn a_standby_that_replays_its_own_wal_has_no_problem() {
+        let mut status = json!({"state": "starting", "wal_on_disk": {"end": 2000, "returns": true}});
+        let problem = |status: &serde_json::Value| server_problem(&NodeStatus::parse(&status.to_string()).unwrap());
+        assert!(problem(&status).is_some());
+        (status["state"], status["xlog"]) = (json!("running"), json!({"replayed_location": 1000}));
+        assert_eq!(problem(&status), None);
     }
 
     pub(in crate::answers) fn pgherd_cluster() -> ClusterBuilder {
