@@ -184,7 +184,8 @@ impl Postgres for SimPostgres {
         {
             let mut state = self.servers.state();
             let unclean = u64::from(!state.servers[self.index].is_clean) * 400;
-            let time = Duration::from_millis(state.rng.between(50, 600) + unclean) + state.start_delay[self.index];
+            let longest = state.longest_start_ms;
+            let time = Duration::from_millis(state.rng.between(50, longest) + unclean) + state.start_delay[self.index];
             let time = if unclean > 0 && plan.recovery == Recovery::None {
                 time + state.recovery_time(self.index)
             } else {

@@ -147,6 +147,8 @@ pub(crate) struct SimState {
     /// Number of starts that will fail, and how much longer a start takes.
     pub(crate) failing_starts: Vec<u64>,
     pub(crate) start_delay: Vec<Duration>,
+    /// The upper limit of the random time that every start takes, in milliseconds.
+    pub(crate) longest_start_ms: u64,
     pub(crate) defects: Vec<ServerDefects>,
     /// How much longer a stop takes.
     pub(crate) stop_delay: Vec<Duration>,
@@ -257,6 +259,7 @@ impl Servers {
                 old_data: vec![None; n],
                 failing_starts: vec![0; n],
                 start_delay: vec![Duration::ZERO; n],
+                longest_start_ms: 600,
                 defects: vec![ServerDefects::default(); n],
                 stop_delay: vec![Duration::ZERO; n],
                 stop_hangs: vec![false; n],

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use pgherd::dcs::Epochs as _;
 use serde_json::json;
-use tokio::time::Instant;
 
 use super::delayed_release::leader_key;
 use crate::simulation::{ClusterSetup, LEADER, SimResult, Simulation};
@@ -95,6 +94,8 @@ async fn a_leader_that_is_lost_just_after_a_switchover_is_replaced_as_fast() {
     for seed in 0..12 {
         let (mut sim, first) = witnessed(3, seed, "quorum").await;
         sim.servers.state().connect_timeout = ms(3_000);
+        // The vote needs the former leader's server, so a slow start would add to the time.
+        sim.servers.state().longest_start_ms = 300;
         sim.request_failover(&json!({"leader": sim.name(first)}));
         other_writes(&mut sim, first).await.unwrap();
         sim.run_until("witnesses", ms(1_000), Simulation::is_witnessed).await.unwrap();
@@ -102,13 +103,8 @@ async fn a_leader_that_is_lost_just_after_a_switchover_is_replaced_as_fast() {
         let leader = sim.leader().unwrap();
         sim.isolate(leader, true);
         sim.members[leader].power_off();
-        // The vote needs the former leader's server, whose start takes a random time of up to 0.6 s.
-        let lost = Instant::now();
-        sim.run_until("a start", ms(2_000), |sim| sim.servers.state().servers[first].is_alive()).await.unwrap();
-        sim.run_until("its end", ms(700), |sim| sim.servers.state().servers[first].is_up()).await.unwrap();
-        let started = lost.elapsed();
-        let took = started + other_writes(&mut sim, leader).await.unwrap();
-        assert!(took < ms(2_500).max(started + ms(400)), "{seed}: {took:?}\n{}", sim.log_text());
+        let took = other_writes(&mut sim, leader).await.unwrap();
+        assert!(took < ms(2_500), "{seed}: {took:?}\n{}", sim.log_text());
     }
 }
 
