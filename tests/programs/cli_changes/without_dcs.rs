@@ -128,23 +128,32 @@ async fn one_silent_server_is_no_outage_of_the_dcs() {
     silent.thaw();
 }
 
-/// With any kind of store, the next server may answer later than the members.
+/// With any kind of store, the next server may answer later than the members. And a DCS that is slow for the members,
+/// too, is no reason for a check to fail.
 #[tokio::test]
-async fn the_dcs_is_awaited_while_the_members_reach_it() {
-    let fixture = DcsOutageFixture::new().await;
-    fixture.run(&["list", "demo"]).await;
-    fixture.store.freeze();
-    fixture.members[0].respond_to("GET /cluster", FakeResponse::Status(200, json!({"members": []}).to_string()));
-    let thaw = async {
-        while !fixture.members[0].request_lines().contains(&"GET /cluster".to_owned()) {
-            tokio::time::sleep(Duration::from_millis(20)).await;
+async fn the_dcs_is_awaited_while_the_members_reach_it_and_for_a_check() {
+    for (option, members_take_ms) in [(None, 0), (Some("--check"), 1000)] {
+        let fixture = DcsOutageFixture::new().await;
+        fixture.run(&["list", "demo"]).await;
+        fixture.store.freeze();
+        let list = FakeResponse::Status(200, json!({"members": []}).to_string());
+        match option {
+            None => fixture.members[0].respond_to("GET /cluster", list),
+            Some(_) => fixture.set_member_responses(),
         }
-        // A command that does not wait has ended by then.
-        tokio::time::sleep(Duration::from_millis(500)).await;
-        fixture.store.thaw();
-    };
-    let (output, ()) = tokio::join!(fixture.run(&["list", "demo", "-f", "json"]), thaw);
-    assert_eq!(serde_json::from_str::<Value>(&output.stdout).unwrap()["clusters"][0]["source"], "dcs", "{output:?}");
+        let thaw = async {
+            while !fixture.members[0].request_lines().contains(&"GET /cluster".to_owned()) {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+            // A command that does not wait has ended by then.
+            tokio::time::sleep(Duration::from_millis(members_take_ms + 500)).await;
+            fixture.store.thaw();
+        };
+        let args = Vec::from_iter(["list", "demo", "-f", "json"].into_iter().chain(option));
+        let (output, ()) = tokio::join!(fixture.run(&args), thaw);
+        let document: Value = serde_json::from_str(&output.stdout).unwrap();
+        assert_eq!(document["clusters"][0]["source"], "dcs", "{option:?}: {output:?}");
+    }
 }
 
 #[tokio::test]
