@@ -34,6 +34,9 @@ const STANZA_SECONDS: u32 = 10;
 /// How late an agent may be when it shows itself.
 const PRESENCE_MARGIN: Duration = Duration::from_secs(10);
 
+/// The first version of pgBackRest that knows each major version of PostgreSQL.
+const FIRST_VERSIONS: [(u32, &str); 4] = [(16, "2.46"), (17, "2.52"), (18, "2.55"), (19, "2.59.1")];
+
 /// The repository that `--backup` names.
 pub(super) struct BackupPlace {
     pub(super) repository: Repository,
@@ -53,7 +56,7 @@ impl BackupPlace {
         let section = Map::from_iter([("engine".to_owned(), json!("pgbackrest")), ("repository".to_owned(), setting)]);
         let repository = Repository::of_section(&section).map_err(|error| failed(error.to_string()))?;
         if repository.directory().is_none() {
-            check_program().map_err(failed)?;
+            program_version().map_err(failed)?;
             let (files, trial) =
                 (RepositoryFiles::open(&repository).map_err(failed)?, format!("trial-{}", random::short_id()));
             let refused = |why| failed(format!("{why}; check that the bucket exists, and the variables AWS_…"));
@@ -221,25 +224,46 @@ pub(super) fn repository(directory: &Path, writer: &Writer) -> Result<PathBuf, F
             shell_quote(&path.to_string_lossy())
         ))
     })?;
-    check_program().map(|()| path).map_err(|why| failed().because(why))
+    program_version().map(|_| path).map_err(|why| failed().because(why))
 }
 
-fn check_program() -> Result<(), String> {
+/// What `pgbackrest version` prints.
+fn program_version() -> Result<Vec<u8>, String> {
     let ran = std::process::Command::new("pgbackrest").arg("version").output();
-    ran.map(drop).map_err(|error| format!("pgbackrest: {error}; {}", Software::Pgbackrest.advice()))
+    ran.map(|ran| ran.stdout).map_err(|error| format!("pgbackrest: {error}; {}", Software::Pgbackrest.advice()))
 }
 
-/// Warns if this host cannot use the directory with the cluster's backups. It may join all the same: a cluster that has
-/// lost that directory must still be able to get a standby.
-pub(super) async fn warn_unless_shared(answer: &JoinAnswer, writer: &Writer) {
+/// Fails if this host has no pgBackRest that knows this major version of PostgreSQL.
+pub(super) fn check_program(major: u32) -> Result<(), String> {
+    check_version(&program_version()?, major)
+}
+
+/// Refuses a pgBackRest that would neither archive WAL nor make a backup. `printed`: the output of its command
+/// `version`. An output without a number passes, because the program may be a wrapper.
+pub(super) fn check_version(printed: &[u8], major: u32) -> Result<(), String> {
+    let numbers = |text: &str| Vec::from_iter(text.split(['.', 'd']).map_while(|part| part.parse::<u32>().ok()));
+    let printed = String::from_utf8_lossy(printed);
+    let found = printed.trim().trim_start_matches("pgBackRest ");
+    match FIRST_VERSIONS.iter().rfind(|(of, _)| *of <= major) {
+        Some((_, first)) if !numbers(found).is_empty() && numbers(found) < numbers(first) => Err(format!(
+            "pgBackRest {} does not know PostgreSQL {major}; install pgBackRest {first} or later, which the package \
+             repositories of postgresql.org have",
+            printable::line(found)
+        )),
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// Warns if this host cannot continue the cluster's backups. It may join all the same: a cluster that has
+/// lost their directory must still be able to get a standby.
+pub(super) async fn warn_unless_shared(answer: &JoinAnswer, major: u32, writer: &Writer) {
     let setting = |key: &str| answer.document.get("backup")?.get(key)?.as_str();
     let warn = |why| say(&format!("Warning: as the leader, this host could not continue the backups: {why}"));
-    let Some(directory) = setting("repository").map(Path::new) else {
-        if setting("engine") == Some("pgbackrest") && setting("program").is_none() {
-            check_program().unwrap_or_else(warn);
-        }
-        return;
-    };
+    let has_usual_program = setting("engine") == Some("pgbackrest") && setting("program").is_none();
+    if has_usual_program && let Err(why) = check_program(major) {
+        return warn(why);
+    }
+    let Some(directory) = setting("repository").map(Path::new) else { return };
     // A new group has no backups yet.
     let usual = if answer.group.is_some() { stanza_of(&answer.scope, COORDINATOR) } else { answer.scope.clone() };
     let file = directory.join("backup").join(setting("stanza").unwrap_or(&usual)).join("backup.info");
@@ -278,6 +302,25 @@ mod tests {
             [("", None, true), (STANZA, Some(7), true), (STANZA, Some(8), false), (STANZA, None, false)]
         {
             assert_eq!(backups(info).check_owner(system_id).is_ok(), is_accepted, "{system_id:?}");
+        }
+    }
+
+    #[test]
+    fn pgbackrest_must_know_the_version_of_the_server() {
+        for (printed, major, needed) in [
+            ("pgBackRest 2.45\n", 15, None),
+            ("pgBackRest 2.45\n", 16, Some("2.46")),
+            ("pgBackRest 2.46\n", 16, None),
+            ("pgBackRest 2.54.2\n", 18, Some("2.55")),
+            ("pgBackRest 2.55dev\n", 18, None),
+            ("pgBackRest 2.59.0\n", 19, Some("2.59.1")),
+            ("pgBackRest 2.100.0\n", 19, None),
+            ("pgBackRest 2.55.1\n", 20, Some("2.59.1")),
+            ("", 18, None),
+        ] {
+            let refusal = check_version(printed.as_bytes(), major).err();
+            let named = refusal.as_ref().and_then(|text| text.split("install pgBackRest ").nth(1)?.split(' ').next());
+            assert_eq!(named, needed, "{printed}, {major}");
         }
     }
 

@@ -28,7 +28,7 @@ use pgherd_io::tls::authority::{KeyedCertificate, SigningAuthority};
 use pgherd_io::{files, random};
 use pgherd_postgres::version;
 
-use super::backups::{BackupPlace, Backups};
+use super::backups::{BackupPlace, Backups, check_program};
 use super::debian::DebianServer;
 use super::existing_server::ExistingServer;
 use super::files::{Access, Writer};
@@ -274,6 +274,9 @@ pub(super) async fn write(
         FirstMember::find(args, restored.or(args.pg_version), places, writer)?;
     if has_groups {
         citus::check_installed(&programs, None)?;
+    }
+    if place.is_some() {
+        check_program(programs.major).map_err(Failure::new)?;
     }
     match &backups {
         Some(backups) if args.restore => backups.check_abandoned(writer).await?,

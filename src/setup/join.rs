@@ -227,7 +227,7 @@ impl Joining<'_> {
             answer = inviter.enter(&mut host, Purpose::Files, writer).await?;
         }
         introduce(&host, answer.etcd_servers.is_some(), programs.major, &data_dir);
-        backups::warn_unless_shared(&answer, writer).await;
+        backups::warn_unless_shared(&answer, programs.major, writer).await;
         // The service of etcd writes its list of servers.
         for file in answer.other_files.iter().filter(|file| Path::new(file) != places.servers()) {
             say(&format!("This host needs {file}, too: copy it from {}", answer.name));

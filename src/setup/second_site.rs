@@ -11,7 +11,7 @@ use pgherd_config::new_member::etcd_section;
 use pgherd_etcd as etcd;
 use pgherd_io::failure::{Failure, FailureKind};
 
-use super::backups::{BackupPlace, Backups};
+use super::backups::{BackupPlace, Backups, check_program};
 use super::debian::DebianServer;
 use super::files::{Access, Writer};
 use super::host::{self, Host, HostKind, Programs, USUAL_PORT};
@@ -50,6 +50,9 @@ pub(super) async fn write(args: &InitArgs, member: &str, places: &Places, writer
     peers::check_data_dir(&answer, &data_dir)?;
     host::check_writable(&data_dir, writer)?;
     let (place, cluster) = (BackupPlace::check(args, writer).await?, &args.cluster);
+    if place.is_some() {
+        check_program(programs.major).map_err(Failure::new)?;
+    }
     if let Some(BackupPlace { repository, .. }) = &place
         && Backups::read(repository, cluster, writer).await?.exist()
     {

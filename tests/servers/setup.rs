@@ -2,6 +2,7 @@
 //! etcd servers.
 
 use std::fs::{self, File};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
@@ -290,6 +291,21 @@ fn invitation(output: &str) -> (String, String) {
     let line = output.lines().find(|line| line.starts_with("PGHERD_TOKEN=")).unwrap();
     let words: Vec<&str> = line.split([' ', '=']).collect();
     (words[4].to_owned(), words[1].to_owned())
+}
+
+#[test]
+fn backups_need_a_pgbackrest_that_knows_the_server() {
+    unprivileged::run(async {
+        let machine = Machine::new();
+        let (programs, dir) = (machine.dir.path(), machine.dir(1));
+        fs::write(programs.join("pgbackrest"), "#!/bin/sh\necho pgBackRest 2.45\n").unwrap();
+        fs::set_permissions(programs.join("pgbackrest"), PermissionsExt::from_mode(0o755)).unwrap();
+        let (server, usual) = (prerequisites::postgres_version(17).unwrap(), std::env::var("PATH").unwrap());
+        let mut init = command(&with_ports(&["init", "demo", "--dry-run"], &ports()));
+        init.env("PATH", format!("{}:{}:{usual}", programs.display(), server.display()));
+        let output = init.arg("--backup").arg(programs).arg("--dir").arg(&dir).output().unwrap();
+        assert!(!output.status.success() && text(&output).contains("install pgBackRest 2.52"), "{}", text(&output));
+    });
 }
 
 #[test]

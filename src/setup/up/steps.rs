@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout};
 
 use super::reporter::OpenRecord;
 use super::{INVITATION, Machine, probe};
-use crate::setup::backups::Backups;
+use crate::setup::backups::{Backups, check_version};
 use crate::setup::external_dcs::{self, unusable};
 use crate::setup::files::Access;
 use crate::setup::host::{self, Host, Programs};
@@ -128,7 +128,7 @@ impl Machine<'_> {
 
     /// A founder that lacks a program would block the others.
     async fn claim(&mut self, generation: &Generation, record: &OpenRecord) -> Result<(), Failure> {
-        Programs::find(record.content.state.as_ref().map(|state| state.major))?;
+        let programs = Programs::find(record.content.state.as_ref().map(|state| state.major))?;
         match self.config.policy.has_own_etcd {
             true => etcd::check_program(None).await.map_err(Failure::new)?,
             false => self.check_external_dcs(generation).await?,
@@ -136,7 +136,8 @@ impl Machine<'_> {
         let (engine, advice) = (&self.config.engine, Software::Pgbackrest.advice());
         let ran = timeout(ENGINE_LIMIT, Command::new(engine).arg("version").kill_on_drop(true).output()).await;
         let ran = ran.unwrap_or_else(|late| Err(late.into()));
-        ran.map_err(|error| Failure::new(format!("{engine}: {error}; {advice}")))?;
+        let ran = ran.map_err(|error| Failure::new(format!("{engine}: {error}; {advice}")))?;
+        check_version(&ran.stdout, programs.major).map_err(Failure::new)?;
         self.address()?;
         if record.store.claim(generation).await.map_err(Failure::new)? {
             let what = match generation.origin {
