@@ -250,7 +250,7 @@ pub struct NodeFacts {
     /// The replication slots that this leader keeps for absent members, and when it last saw each member, in seconds
     /// since the epoch. A leader sees them from the beginning of its leadership at the earliest.
     pub absent: BTreeMap<String, i64>,
-    /// The WAL of a server that accepts no connections, or has not replayed it yet.
+    /// The WAL of a server that did not know its position in the last cycle.
     pub wal_on_disk: Option<WalOnDisk>,
     /// When the DCS was last read, in seconds since the epoch; 0: never.
     pub dcs_last_seen: i64,
@@ -332,6 +332,8 @@ pub struct LiveStatus {
     pub replication_state: Option<String>,
     /// The end of the upstream's WAL, as last reported to the WAL receiver.
     pub latest_end_lsn: Option<Lsn>,
+    /// Standby: the WAL that it had before its start, until it has replayed it. The positions above are too low then.
+    pub unreplayed_wal: Option<WalOnDisk>,
     /// One object per WAL sender: `usename`, `application_name`, `client_addr`, `state`, `sync_state`,
     /// `sync_priority`.
     pub replication: Vec<Value>,

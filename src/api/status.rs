@@ -109,6 +109,14 @@ impl StatusSnapshot<'_> {
         fields
     }
 
+    /// The WAL that the positions do not show. The probe that has read them decides, because the server may have
+    /// started again since the last cycle.
+    fn wal_on_disk(&self) -> Option<WalOnDisk> {
+        let Some(live) = self.live else { return self.facts.wal_on_disk };
+        let returns = self.facts.wal_on_disk.is_none_or(|wal| wal.returns);
+        live.unreplayed_wal.map(|wal| WalOnDisk { returns, ..wal })
+    }
+
     fn agent_fields(&self, fields: &mut Map<String, Value>) {
         let facts = self.facts;
         let mut put = |key: &str, value: Value| fields.insert(key.to_owned(), value);
@@ -146,7 +154,7 @@ impl StatusSnapshot<'_> {
                 put("logger_records_lost", lost.into());
             }
         }
-        if let Some(wal) = facts.wal_on_disk.filter(|wal| self.live.is_none_or(|live| is_replaying(live, wal))) {
+        if let Some(wal) = self.wal_on_disk() {
             put(WAL_ON_DISK, json!(wal));
         }
         if !facts.files.certificates.is_empty() {
@@ -171,11 +179,6 @@ fn xlog(live: &LiveStatus) -> Value {
         "replayed_timestamp": live.replayed_timestamp,
         "paused": live.is_replay_paused,
     })
-}
-
-/// Whether this is a standby that has not replayed the WAL which it had before its start.
-fn is_replaying(live: &LiveStatus, wal: &WalOnDisk) -> bool {
-    live.in_recovery && live.latest_end_lsn.is_none() && wal.may_exceed(live.received.max(live.replayed))
 }
 
 /// The queue length of the log is only shown above this number of lines.

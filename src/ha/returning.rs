@@ -2,18 +2,13 @@
 
 use pgherd_cluster::{PostgresState, WalOnDisk};
 
-use super::decision::Task;
 use super::memory::{DemoteMode, Memory, RewindState};
 use super::observation::Observation;
 
 /// The WAL of a server that does not know its position yet, and whether this member will take part in an election.
 /// `None`: the server knows it, or there are no complete data.
 pub fn wal_on_disk(seen: &Observation, memory: &Memory) -> Option<WalOnDisk> {
-    // The new server may answer before the next cycle has looked at it.
-    let restarts =
-        seen.task.as_ref().is_some_and(|it| matches!(it.task, Task::Restart { .. } | Task::CopySlots { .. }));
-    let wal = seen.instance.wal_on_disk.or_else(|| restarts.then(WalOnDisk::default))?;
-    Some(WalOnDisk { returns: returns(seen, memory), ..wal })
+    seen.instance.wal_on_disk.map(|wal| WalOnDisk { returns: returns(seen, memory), ..wal })
 }
 
 /// Whether others should wait for this member if it has more WAL. A member that has left the leadership to them, or

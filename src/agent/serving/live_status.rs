@@ -123,6 +123,7 @@ async fn query_status(postgres: Arc<dyn Postgres>) -> Option<LiveStatus> {
         timeline: monitor.timeline,
         replication_state: monitor.replication_state().map(str::to_owned),
         latest_end_lsn: receiver.and_then(|receiver| receiver.latest_end_lsn),
+        unreplayed_wal: state.wal_on_disk,
         replication: postgres.replication().await,
     })
 }

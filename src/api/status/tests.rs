@@ -2,9 +2,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::client::NodeStatus;
-use crate::fake::{
-    dynamic, leader_facts, object, primary_live, recorded_answers, recorded_view, replica_facts, standby_live,
-};
+use crate::fake::{dynamic, leader_facts, object, recorded_answers, recorded_view, replica_facts, standby_live};
 use crate::rest_backend::FileStatus;
 use crate::wire::to_text;
 use pgherd_cluster::MemberReport;
@@ -84,6 +82,7 @@ fn facts_of(status: &Map<String, Value>, settings: &Dynamic) -> (NodeFacts, Opti
             timeline: status["timeline"].as_u64().map(|number| Timeline(u32::try_from(number).unwrap())),
             replication_state: text("replication_state").map(str::to_owned),
             latest_end_lsn: None,
+            unreplayed_wal: None,
             replication: status.get("replication").and_then(Value::as_array).cloned().unwrap_or_default(),
         }
     });
@@ -256,18 +255,21 @@ fn metrics_follow_the_status() {
 
 #[test]
 fn a_standby_that_replays_its_own_wal_gives_no_position_to_an_election() {
-    let started = LiveStatus { replication_state: None, latest_end_lsn: None, ..standby_live() };
-    for (what, live, end, counts) in [
-        ("it has more WAL", &started, Some(2000), false),
-        ("its WAL is being read", &started, None, false),
-        ("it has caught up since the last cycle", &started, Some(1000), true),
-        ("it streams since the last cycle", &standby_live(), None, true),
-        ("it is a primary", &primary_live(), None, true),
+    let wal = |returns| Some(WalOnDisk { end: Some(Lsn(2000)), timeline: None, returns });
+    for (what, in_last_cycle, now, expected) in [
+        ("it has more WAL", wal(true), wal(false), "returning"),
+        ("it has started again since the last cycle", None, wal(false), "returning"),
+        ("it leaves the election to others", wal(false), wal(false), "unreachable"),
+        ("it has caught up since the last cycle", wal(true), None, "answered"),
     ] {
-        let wal = WalOnDisk { end: end.map(Lsn), timeline: None, returns: true };
-        let facts = NodeFacts { wal_on_disk: Some(wal), ..replica_facts() };
-        let snapshot = StatusSnapshot { facts: &facts, live: Some(live), view: None, dynamic: &facts.dynamic };
-        let answer = NodeStatus::parse(&Value::from(snapshot.document()).to_string()).unwrap().as_peer();
-        assert_eq!(matches!(answer, PeerAnswer::Answered { .. }), counts, "{what}: {answer:?}");
+        let facts = NodeFacts { wal_on_disk: in_last_cycle, ..replica_facts() };
+        let live = LiveStatus { unreplayed_wal: now, ..standby_live() };
+        let snapshot = StatusSnapshot { facts: &facts, live: Some(&live), view: None, dynamic: &facts.dynamic };
+        let answer = match NodeStatus::parse(&Value::from(snapshot.document()).to_string()).unwrap().as_peer() {
+            PeerAnswer::Answered { .. } | PeerAnswer::Unverified(_) => "answered",
+            PeerAnswer::Returning { .. } => "returning",
+            PeerAnswer::Unreachable(_) => "unreachable",
+        };
+        assert_eq!(answer, expected, "{what}");
     }
 }

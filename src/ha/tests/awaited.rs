@@ -118,13 +118,6 @@ fn a_member_says_whether_it_returns() {
     assert_eq!(returns(|_| {}), Some(true));
     assert_eq!(returns(|member| member.seen.settings.pause = true), Some(true), "when maintenance mode ends");
     assert_eq!(returns(|member| member.seen.instance.wal_on_disk = None), None);
-    let restarts = |member: &mut Scenario| {
-        let task =
-            Task::Restart { action: String::new(), recovery: Recovery::Keep, role: Role::Replica, timeout_ms: None };
-        member.seen.task = Some(RunningTask { task, since_ms: 0, progress: None });
-        member.seen.instance.wal_on_disk = None;
-    };
-    assert_eq!(returns(restarts), Some(true), "the next server has not been seen yet");
     assert_eq!(returns(|member| member.seen.instance.state = Some(PostgresState::StartFailed)), Some(false));
     let yielded = |member: &mut Scenario| member.memory.leader_health.no_race_before_ms = Some(member.seen.now_ms + 1);
     assert_eq!(returns(yielded), Some(false), "it has left the key to others");

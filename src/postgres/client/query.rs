@@ -37,6 +37,17 @@ pub struct MonitorResult {
     pub wal_processes: Vec<i32>,
     /// A commit waits for standbys, and its statement began longer ago than TCP needs to repeat a packet.
     pub is_commit_overdue: bool,
+    /// The startup process of a standby that has not asked for a stream yet; `None` on every other server.
+    pub startup: Option<StartupProcess>,
+}
+
+/// The process that replays WAL. After the crash of a backend, a new one begins at the last restartpoint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StartupProcess {
+    /// Its process ID. A user without `pg_monitor` does not see it.
+    pub pid: Option<i32>,
+    /// It has found no more WAL, neither in `pg_wal` nor in the archive.
+    pub awaits_wal: bool,
 }
 
 /// All slots except temporary ones. `NULL` if there are none.
@@ -109,6 +120,12 @@ const HELD_REPLAY: &str = "SELECT s.pid, s.wait_event_type FROM pg_catalog.pg_st
      WHERE s.backend_type = 'startup' AND (s.wait_event_type = 'Lock' OR s.wait_event \
        IN ('RecoveryConflictSnapshot', 'RecoveryConflictTablespace', 'BufferPin', 'BufferCleanup'))";
 
+/// See [`MonitorResult::startup`]. PostgreSQL 12 has the second name for the pause between two looks for WAL.
+const STARTUP: &str = "CASE WHEN r.in_recovery AND pg_catalog.pg_last_wal_receive_lsn() IS NULL THEN (\
+     SELECT pg_catalog.json_build_object('pid', pg_catalog.max(s.pid), \
+       'waits', pg_catalog.bool_or(s.wait_event IN ('RecoveryRetrieveRetryInterval', 'RecoveryWalStream'))) \
+     FROM pg_catalog.pg_stat_get_activity(NULL) s WHERE s.backend_type = 'startup') END";
+
 /// Selects all facts in one row. Functions that fail on a primary or on a standby are guarded by the same value of
 /// `pg_is_in_recovery()`, in case the server is being promoted.
 fn monitor_text(include: MonitorScope) -> String {
@@ -145,7 +162,7 @@ fn monitor_text(include: MonitorScope) -> String {
              OR COALESCE(pg_catalog.current_setting('archive_library', true), '') <> ''), \
          {RECEIVER}, \
          {checkpointer}, {waiting}, {DELAY}, c.redo_lsn::text, {local_commits}, {overdue}, ({stopped})::oid, \
-         CASE WHEN r.in_recovery THEN EXISTS ({HELD_REPLAY}) ELSE false END \
+         CASE WHEN r.in_recovery THEN EXISTS ({HELD_REPLAY}) ELSE false END, {STARTUP} \
          FROM (SELECT pg_catalog.pg_is_in_recovery() AS in_recovery) r, pg_catalog.pg_control_checkpoint() c"
     )
 }
@@ -170,7 +187,7 @@ pub async fn monitor(client: &Client, include: MonitorScope) -> Result<MonitorRe
     let senders: Option<Value> = row.try_get(10)?;
     wal_processes.extend(senders.as_ref().and_then(Value::as_array).into_iter().flatten().filter_map(pid_of));
     let version: i32 = row.try_get(14)?;
-    let delay: Option<Value> = row.try_get(20)?;
+    let (delay, startup): (Option<Value>, Option<Value>) = (row.try_get(20)?, row.try_get(26)?);
     let (in_recovery, since_checkpoint): (bool, u64) = (row.try_get(0)?, lsn(2)?.bytes_since(lsn(21)?));
     Ok(MonitorResult {
         monitor: Monitor {
@@ -204,6 +221,7 @@ pub async fn monitor(client: &Client, include: MonitorScope) -> Result<MonitorRe
         version: u32::try_from(version).unwrap_or_default(),
         wal_processes,
         is_commit_overdue: row.try_get(23)?,
+        startup: startup.map(|it| StartupProcess { pid: pid_of(&it), awaits_wal: flag_of(&it, "waits") }),
     })
 }
 

@@ -16,6 +16,7 @@ use pgherd_io::clock::{Clock, SystemClock};
 use super::target_timeline::ForeignTimeline;
 use super::{custom_bootstrap, probe};
 use crate::client::connection::ConnectionFailure;
+use crate::client::query::StartupProcess;
 use crate::processes::leftovers::UnkillablePrograms;
 use crate::processes::process::Postmaster;
 use crate::processes::relay::RelayedOutput;
@@ -78,10 +79,10 @@ pub(super) struct ServerFacts {
     pub(super) control: Option<((SystemTime, u64), ControlData)>,
     /// The WAL of the stopped server, with the control data at that time.
     pub(super) wal_on_disk: Option<(ControlData, WalOnDisk)>,
-    /// The end of that WAL is being searched.
-    pub(super) is_reading_wal: bool,
-    /// This server has replayed the WAL that it had before its start, and has not streamed since.
-    pub(super) has_replayed: Option<Postmaster>,
+    /// `pg_waldump` has found the end of that WAL. Otherwise, there may be more.
+    pub(super) is_wal_end_found: bool,
+    /// The startup process at the last probe, and whether it has replayed the WAL that was there at its start.
+    pub(super) replay: Option<(StartupProcess, bool)>,
     pub(super) has_rewind_program: Option<(PathBuf, bool)>,
     /// The server has an `archive_command`.
     pub(super) has_archive: bool,

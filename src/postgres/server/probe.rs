@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use crate::client::connection::ConnectionFailure;
-use crate::client::query::{self, MonitorResult, MonitorScope};
+use crate::client::query::{self, MonitorResult, MonitorScope, StartupProcess};
 use crate::client::replication::{ConnectionTarget, Replication};
 use crate::data::control_data::{self, ClusterState};
 use crate::data::{data_dir, mounts, promotion, unfinished};
@@ -138,6 +138,7 @@ pub(super) async fn probe(inner: &Arc<ServerInner>, ask: &Probe) -> InstanceStat
     if let (Some(postmaster), Some(Err(ConnectionFailure::NoResponse(_)))) = (files.postmaster, &answer) {
         found.blocked_context_switches = process_tree::blocked_context_switches(postmaster.pid);
     }
+    let startup = answer.as_ref().and_then(|answer| answer.as_ref().ok()?.startup);
     match answer {
         Some(Ok(answer)) => server_facts(inner, ask, &files, answer, &mut found, deadline).await,
         Some(Err(failure)) => tracing::debug!("the server was not observed: {failure:?}"),
@@ -146,7 +147,7 @@ pub(super) async fn probe(inner: &Arc<ServerInner>, ask: &Probe) -> InstanceStat
     if files.postmaster.is_none() && files.data_dir == DataDir::Present {
         found.control = control(inner, files.control_stamp, deadline).await;
     }
-    found.wal_on_disk = untold_wal(inner, &files, &found, deadline).await;
+    found.wal_on_disk = untold_wal(inner, &files, &found, startup, deadline).await;
     found.can_rewind = can_rewind(inner, found.control.as_ref(), &files, deadline).await;
     found.lost_commits = inner.installation.lost_commits();
     found.obstacle = inner.obstacle(files.data_dir == DataDir::Present).or_else(|| files.missing_part.clone());
@@ -182,11 +183,12 @@ async fn untold_wal(
     inner: &ServerInner,
     files: &DataDirFacts,
     found: &InstanceState,
+    startup: Option<StartupProcess>,
     deadline: Instant,
 ) -> Option<WalOnDisk> {
     if found.accepts_connections {
         let control = control(inner, files.control_stamp, deadline);
-        return wal_on_disk::unreplayed_wal(inner, files.postmaster?, found.monitor.as_ref()?, control).await;
+        return wal_on_disk::unreplayed_wal(inner, found.monitor.as_ref()?.replay_lsn, startup, control).await;
     }
     let is_complete = files.data_dir == DataDir::Present && files.unfinished.is_none();
     is_complete.then(|| wal_on_disk::known_wal(inner, found.control.as_ref()))

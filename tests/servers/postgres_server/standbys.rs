@@ -262,36 +262,58 @@ fn a_standby_continues_although_the_next_primary_has_removed_a_segment() {
     run(check_skipped_segment(true));
 }
 
+/// Waits until the standby has replayed the WAL up to `written`, or its delay holds it up. At no time may it show a
+/// lower position as its whole WAL.
+async fn await_replay(standby: &PostgresFixture, written: Lsn, is_delayed: bool) {
+    let is_known = |seen: &InstanceState| {
+        let Some(monitor) = &seen.monitor else { return false };
+        assert!(seen.wal_on_disk.is_some() || monitor.position() >= written, "{}: {monitor:?}", standby.config.name);
+        if is_delayed { monitor.is_delaying } else { seen.wal_on_disk.is_none() }
+    };
+    standby.until("its position", is_known).await;
+    // The end of the WAL is read in the background.
+    for _ in 0..10 {
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        assert!(is_known(&standby.probe().await), "{}", standby.config.name);
+    }
+}
+
 /// Until then, its position is lower than the one that it has confirmed to its primary.
 #[test]
 fn a_standby_reports_its_wal_until_it_has_replayed_it() {
     run(async {
         let primary = PostgresFixture::primary("a", |_| {}).await;
-        for (name, delay, statement) in [
-            ("b", "1h", "CREATE TABLE public.b ()"),
-            ("c", "0", "CREATE TABLE public.c ()"),
-            ("d", "0", "CREATE TABLE public.d (); SELECT pg_switch_wal()"),
+        for (name, delay, waldump, statement) in [
+            ("b", "1h", "pg_waldump", "SELECT"),
+            ("c", "0", "pg_waldump", "SELECT"),
+            ("d", "0", "pg_waldump", "SELECT pg_switch_wal()"),
+            ("e", "1h", "missing", "SELECT"),
+            ("f", "0", "missing", "SELECT"),
         ] {
-            let delayed = |config: &mut PostgresConfig| {
+            let change = |config: &mut PostgresConfig| {
                 config.recovery_conf.insert("recovery_min_apply_delay".into(), delay.into());
+                config.bin_name.insert("pg_waldump".into(), waldump.into());
             };
-            let standby = PostgresFixture::standby(name, &primary, delayed).await;
-            primary.execute(statement).await;
+            let standby = PostgresFixture::standby(name, &primary, change).await;
+            primary.execute(&format!("CREATE TABLE public.{name} (); {statement}")).await;
             let written: Lsn = primary.text("SELECT pg_current_wal_flush_lsn()::text").await.parse().unwrap();
             standby.until("the WAL", |seen| seen.monitor.iter().any(|it| it.receive_lsn >= written)).await;
             crate::support::postgres::kill(standby.server.installation());
             standby.until("the control data", |seen| seen.control.is_some()).await;
             assert_eq!(standby.start(Recovery::Standby(None)).await, StartOutcome::Running);
-            let is_known = |seen: &InstanceState| {
-                let Some(monitor) = &seen.monitor else { return false };
-                assert!(seen.wal_on_disk.is_some() || monitor.position() >= written, "{name}: {monitor:?}");
-                match delay {
-                    "0" => seen.wal_on_disk.is_none(),
-                    _ => monitor.is_delaying && seen.wal_on_disk.is_some_and(|wal| wal.end >= Some(written)),
-                }
-            };
-            standby.until("its position", is_known).await;
-            standby.second_agent().until("its position, for an agent that has not seen it stopped", is_known).await;
+            await_replay(&standby, written, delay != "0").await;
+            // This agent has not seen the server stopped.
+            await_replay(&standby.second_agent(), written, delay != "0").await;
+            if name == "b" {
+                standby.until("the end", |seen| seen.wal_on_disk.is_some_and(|wal| wal.end >= Some(written))).await;
+            } else if name == "c" {
+                standby.execute("ALTER SYSTEM SET recovery_min_apply_delay = '1h'").await;
+                standby.execute("SELECT pg_reload_conf()").await;
+                let pid = standby.text("SELECT pid::text FROM pg_stat_activity WHERE backend_type = 'checkpointer'");
+                assert!(Command::new("kill").args(["-9", &pid.await]).status().unwrap().success());
+                standby.until("the second replay", |seen| seen.monitor.iter().any(|it| it.is_delaying)).await;
+                await_replay(&standby, written, true).await;
+            }
         }
     });
 }
