@@ -120,9 +120,10 @@ const HELD_REPLAY: &str = "SELECT s.pid, s.wait_event_type FROM pg_catalog.pg_st
      WHERE s.backend_type = 'startup' AND (s.wait_event_type = 'Lock' OR s.wait_event \
        IN ('RecoveryConflictSnapshot', 'RecoveryConflictTablespace', 'BufferPin', 'BufferCleanup'))";
 
-/// See [`MonitorResult::startup`]. PostgreSQL 12 has the second name for the pause between two looks for WAL.
-const STARTUP: &str = "CASE WHEN r.in_recovery AND pg_catalog.pg_last_wal_receive_lsn() IS NULL THEN (\
-     SELECT pg_catalog.json_build_object('pid', pg_catalog.max(s.pid), \
+/// See [`MonitorResult::startup`]. PostgreSQL 12 has the second name for the pause between two looks for WAL. It must be
+/// read before the positions, or they could be from before the end of the replay.
+const STARTUP: &str = "CASE WHEN pg_catalog.pg_is_in_recovery() AND pg_catalog.pg_last_wal_receive_lsn() IS NULL \
+     THEN (SELECT pg_catalog.json_build_object('pid', pg_catalog.max(s.pid), \
        'waits', pg_catalog.bool_or(s.wait_event IN ('RecoveryRetrieveRetryInterval', 'RecoveryWalStream'))) \
      FROM pg_catalog.pg_stat_get_activity(NULL) s WHERE s.backend_type = 'startup') END";
 
@@ -162,8 +163,9 @@ fn monitor_text(include: MonitorScope) -> String {
              OR COALESCE(pg_catalog.current_setting('archive_library', true), '') <> ''), \
          {RECEIVER}, \
          {checkpointer}, {waiting}, {DELAY}, c.redo_lsn::text, {local_commits}, {overdue}, ({stopped})::oid, \
-         CASE WHEN r.in_recovery THEN EXISTS ({HELD_REPLAY}) ELSE false END, {STARTUP} \
-         FROM (SELECT pg_catalog.pg_is_in_recovery() AS in_recovery) r, pg_catalog.pg_control_checkpoint() c"
+         CASE WHEN r.in_recovery THEN EXISTS ({HELD_REPLAY}) ELSE false END, r.startup \
+         FROM (SELECT pg_catalog.pg_is_in_recovery() AS in_recovery, {STARTUP} AS startup) r, \
+           pg_catalog.pg_control_checkpoint() c"
     )
 }
 
