@@ -10,7 +10,7 @@ use crate::memory::Condition;
 use crate::observation::LockOutcome;
 use crate::reason::{Doubt, Line, Reason, WalEnd};
 use crate::recency::{self, Asking};
-use pgherd_cluster::{ClusterView, History, as_ms};
+use pgherd_cluster::{ClusterView, History, WalOnDisk, as_ms};
 
 /// How long a member with more WAL has to take the leader key, before this one fetches that WAL in order to lead.
 const FETCH_AFTER_MS: u64 = 3_000;
@@ -88,11 +88,10 @@ pub(super) fn with_leader_key(cx: &mut Context<'_>, view: &ClusterView) -> RuleR
     if !cx.memory.recency.is_in_doubt || cx.is_primary() {
         return PASS;
     }
-    let doubt = match own_end(cx).map(|own| recency::examine(cx, view, own)) {
-        None => Doubt::ReadingWal,
-        Some(Err(Asking)) => return ask(),
-        Some(Ok(Some(doubt))) => doubt,
-        Some(Ok(None)) => {
+    let doubt = match examine_standby(cx, view) {
+        Err(Asking) => return ask(),
+        Ok(Some(doubt)) => doubt,
+        Ok(None) => {
             recency::confirm(cx);
             return PASS;
         }
@@ -123,11 +122,10 @@ pub(super) fn without_leader(cx: &mut Context<'_>, view: &ClusterView, would_rac
     if !would_race && !is_eligible {
         return PASS;
     }
-    let doubt = match own_end(cx).map(|own| recency::examine(cx, view, own)) {
-        None => Doubt::ReadingWal,
-        Some(Err(Asking)) => return ask(),
-        Some(Ok(Some(doubt))) => doubt,
-        Some(Ok(None)) => return PASS,
+    let doubt = match examine_standby(cx, view) {
+        Err(Asking) => return ask(),
+        Ok(Some(doubt)) => doubt,
+        Ok(None) => return PASS,
     };
     if !would_race && !doubt.needs_operator() {
         return PASS;
@@ -149,7 +147,14 @@ fn ask() -> RuleResult {
     Flow::ask("the members whether they have later WAL")
 }
 
-/// The end of the running server's WAL.
-fn own_end(cx: &Context<'_>) -> Option<WalEnd> {
-    Some(WalEnd { position: cx.position()?, timeline: cx.timeline() })
+/// Why the running server must not lead, if there is a reason. WAL that it has not replayed yet counts, because a
+/// promotion replays it.
+fn examine_standby(cx: &mut Context<'_>, view: &ClusterView) -> Result<Option<Doubt>, Asking> {
+    let Some(position) = cx.position() else { return Ok(Some(Doubt::ReadingWal)) };
+    let unreplayed = cx.instance().wal_on_disk;
+    let WalOnDisk { end, timeline, .. } = unreplayed.unwrap_or_default();
+    let own = WalEnd { position: position.max(end.unwrap_or_default()), timeline: cx.timeline().max(timeline) };
+    let doubt = recency::examine(cx, view, own)?;
+    let may_have_more = unreplayed.is_some() && end.is_none();
+    Ok(if may_have_more && matches!(doubt, Some(Doubt::Behind { .. })) { Some(Doubt::ReadingWal) } else { doubt })
 }

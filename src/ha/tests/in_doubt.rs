@@ -34,9 +34,14 @@ fn silent() -> PeerAnswer {
 
 /// `a` was the primary, or a synchronous standby if `/sync` says so. Its agent was started `seconds` ago.
 fn outcome(view: ClusterView, seconds: u64, answer: PeerAnswer) -> Outcome {
+    outcome_with(view, seconds, answer, None)
+}
+
+/// `unreplayed`: the WAL on the disk of `a`, while its server still replays it.
+fn outcome_with(view: ClusterView, seconds: u64, answer: PeerAnswer, unreplayed: Option<WalOnDisk>) -> Outcome {
     let was_primary = !view.sync.is_voter("a");
     let mut a = scenario("a", view).running(false).with(|seen| {
-        seen.now_ms = seconds * 1000;
+        (seen.now_ms, seen.instance.wal_on_disk) = (seconds * 1000, unreplayed);
         seen.instance.monitor.as_mut().unwrap().timeline = Some(Timeline(2));
         seen.done.peers = Some([("b".into(), answer)].into());
         seen.done.follow = Some(FollowChange::None);
@@ -56,6 +61,25 @@ fn outcome(view: ClusterView, seconds: u64, answer: PeerAnswer) -> Outcome {
     assert_eq!(decision.reason.advice().is_some(), doubt.needs_operator());
     assert_eq!(released_at(&decision).is_some(), doubt.needs_operator() && a.seen.done.renewal.is_some());
     if doubt.needs_operator() { Outcome::Refuses } else { Outcome::Waits }
+}
+
+#[test]
+fn wal_that_is_not_replayed_yet_is_not_missing() {
+    use Outcome::{Leads, Refuses, Waits};
+
+    let history = History { raw: json!([[1, 500, pgherd_cluster::PROMOTED]]) };
+    let cluster = ClusterBuilder::new(&["a", "b"]).with(|view| view.history = Some(history));
+    // A race compares the replayed position, so it waits for the replay.
+    for (end, theirs, with_key, in_race) in [
+        (Some(2000), 1500, Leads, Waits),
+        (Some(2000), 2500, Refuses, Refuses),
+        (None, 1500, Waits, Waits),
+        (None, 1000, Leads, Leads),
+    ] {
+        let wal = WalOnDisk { end: end.map(Lsn), ..WalOnDisk::default() };
+        let of = |cluster: ClusterBuilder| outcome_with(cluster.build(), 900, standby(2, theirs), Some(wal));
+        assert_eq!((of(cluster.clone()), of(cluster.clone().unlocked())), (with_key, in_race), "{end:?}, {theirs}");
+    }
 }
 
 #[test]
