@@ -275,13 +275,8 @@ pub(super) async fn write(
     if has_groups {
         citus::check_installed(&programs, None)?;
     }
-    if place.is_some() {
-        check_program(programs.major).map_err(Failure::new)?;
-    }
-    match &backups {
-        Some(backups) if args.restore => backups.check_abandoned(writer).await?,
-        Some(backups) => backups.check_owner(peers::system_id(&data_dir))?,
-        None => {}
+    if let Some(backups) = &backups {
+        check_backups(args, backups, programs.major, &data_dir, writer).await?;
     }
     let has_own_roles = backups.is_some_and(|backups| backups.has_own_roles());
     introduce(&host, dcs.is_none(), programs.major, &data_dir);
@@ -327,6 +322,18 @@ pub(super) async fn write(
     }
     adapt(&mut document);
     write_member(writer, places, &args.cluster, &document)
+}
+
+/// Refuses backups that the server of this major version, with its data in `data_dir`, cannot continue.
+async fn check_backups(
+    args: &InitArgs,
+    backups: &Backups<'_>,
+    major: u32,
+    data_dir: &Path,
+    writer: &Writer,
+) -> Result<(), Failure> {
+    check_program(major).map_err(Failure::new)?;
+    if args.restore { backups.check_abandoned(writer).await } else { backups.check_owner(peers::system_id(data_dir)) }
 }
 
 /// What is known of the first member before anything is changed.
