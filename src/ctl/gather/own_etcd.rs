@@ -76,8 +76,12 @@ pub(crate) async fn beside(
     context: &Context<'_>,
     views: impl Future<Output = Result<Vec<MembersView>, CtlError>>,
 ) -> Result<Vec<MembersView>, CtlError> {
-    let (views, host) = tokio::join!(Box::pin(views), ThisHost::read(context));
+    let (views, mut host) = tokio::join!(Box::pin(views), ThisHost::read(context));
     let mut views = views?;
+    // The DCS was only slow, and has answered after the time limit for its single servers.
+    if host.etcd.as_ref().is_some_and(|etcd| !etcd.has_majority) && views.iter().any(|view| view.source.is_dcs()) {
+        host.etcd = read(context).await;
+    }
     views.iter_mut().for_each(|view| host.add_to(view));
     Ok(views)
 }
