@@ -158,7 +158,7 @@ pub(crate) fn advice(status: &NodeStatus) -> Option<&str> {
 /// Why a member whose agent answers has no WAL position: its server is down or hangs.
 pub fn server_problem(status: &NodeStatus) -> Option<String> {
     let has_none = matches!(status.as_peer(), PeerAnswer::Unreachable(_) | PeerAnswer::Returning { .. });
-    // A standby that replays its own WAL works, and a delayed one does that for long after each start.
+    // A standby that replays its own WAL works, even while the end of that WAL is unknown.
     let is_replaying = ["xlog", WAL_ON_DISK].iter().all(|key| status.data.contains_key(*key));
     (has_none && !is_replaying).then(|| match status.state.as_str() {
         "unknown" => "its server does not answer".to_owned(),

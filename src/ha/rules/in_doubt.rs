@@ -10,7 +10,7 @@ use crate::memory::Condition;
 use crate::observation::LockOutcome;
 use crate::reason::{Doubt, Line, Reason, WalEnd};
 use crate::recency::{self, Asking};
-use pgherd_cluster::{ClusterView, History, WalOnDisk, as_ms};
+use pgherd_cluster::{ClusterView, History, as_ms};
 
 /// How long a member with more WAL has to take the leader key, before this one fetches that WAL in order to lead.
 const FETCH_AFTER_MS: u64 = 3_000;
@@ -147,14 +147,11 @@ fn ask() -> RuleResult {
     Flow::ask("the members whether they have later WAL")
 }
 
-/// Why the running server must not lead, if there is a reason. WAL that it has not replayed yet counts, because a
-/// promotion replays it.
+/// Why the running server must not lead, if there is a reason. It lacks no WAL for certain while it still replays its
+/// own, whose end its position does not show.
 fn examine_standby(cx: &mut Context<'_>, view: &ClusterView) -> Result<Option<Doubt>, Asking> {
     let Some(position) = cx.position() else { return Ok(Some(Doubt::ReadingWal)) };
-    let unreplayed = cx.instance().wal_on_disk;
-    let WalOnDisk { end, timeline, .. } = unreplayed.unwrap_or_default();
-    let own = WalEnd { position: position.max(end.unwrap_or_default()), timeline: cx.timeline().max(timeline) };
-    let doubt = recency::examine(cx, view, own)?;
-    let may_have_more = unreplayed.is_some() && end.is_none();
+    let doubt = recency::examine(cx, view, WalEnd { position, timeline: cx.timeline() })?;
+    let may_have_more = cx.instance().wal_on_disk.is_some();
     Ok(if may_have_more && matches!(doubt, Some(Doubt::Behind { .. })) { Some(Doubt::ReadingWal) } else { doubt })
 }

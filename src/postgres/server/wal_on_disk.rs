@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::client::query::StartupProcess;
 use crate::wal::waldump;
-use pgherd_cluster::{ControlData, Lsn, WalOnDisk};
+use pgherd_cluster::{ControlData, InstanceState, Lsn, WalOnDisk};
 
 use super::ServerInner;
 
@@ -61,6 +61,16 @@ pub(super) async fn unreplayed_wal(
     known.replay = Some((startup, is_done));
     known.wal_on_disk.take_if(|_| is_done);
     (!is_done).then_some(wal)
+}
+
+/// Reports the WAL that a standby still replays as received, if its end is known: PostgreSQL has only forgotten that.
+/// A position counts on the timeline that is being replayed, so WAL of a later one stays apart.
+pub(super) fn count_as_received(found: &mut InstanceState) {
+    if let (Some(monitor), Some(WalOnDisk { end: Some(end), timeline, .. })) = (&mut found.monitor, found.wal_on_disk)
+        && timeline == monitor.timeline
+    {
+        (monitor.receive_lsn, found.wal_on_disk) = (end, None);
+    }
 }
 
 /// Reads the WAL whenever the control data of the stopped server have changed. Runs until the task is dropped.

@@ -173,12 +173,12 @@ async fn the_last_voter_may_take_over_from_a_leader_without_standbys() {
     last_standby_may_return(json!("quorum")).await;
 }
 
-/// After a crash, a standby accepts connections before it has replayed what it has confirmed. A delay that is longer
-/// than `ttl` makes that moment last for a whole election.
+/// After a crash, a standby accepts connections before it has replayed what it has confirmed. A delay makes that moment
+/// last for the whole test, and the election must not wait for its end.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_voter_that_still_replays_elects_no_member_that_lacks_its_commits() {
     let mut cluster = Cluster::new(Store::Etcd, &OURS, settings(&json!("quorum")));
-    cluster.reconfigure(1, |file| file["postgresql"]["recovery_conf"] = json!({"recovery_min_apply_delay": "35s"}));
+    cluster.reconfigure(1, |file| file["postgresql"]["recovery_conf"] = json!({"recovery_min_apply_delay": "1h"}));
     cluster.start(0);
     cluster.wait_leader(LONG, |now| now == 0).await;
     (1..3).for_each(|member| cluster.start(member));

@@ -305,7 +305,8 @@ fn a_standby_reports_its_wal_until_it_has_replayed_it() {
             // This agent has not seen the server stopped.
             await_replay(&standby.second_agent(), written, delay != "0").await;
             if name == "b" {
-                standby.until("the end", |seen| seen.wal_on_disk.is_some_and(|wal| wal.end >= Some(written))).await;
+                let seen = standby.until("the end of its WAL", |seen| seen.wal_on_disk.is_none()).await;
+                assert!(seen.monitor.is_some_and(|it| it.replay_lsn < written && it.receive_lsn >= written));
             } else if name == "c" {
                 standby.execute("ALTER SYSTEM SET recovery_min_apply_delay = '1h'").await;
                 standby.execute("SELECT pg_reload_conf()").await;
