@@ -93,7 +93,10 @@ async fn writes_follow_the_leader_through_haproxy_and_pgbouncer() {
     cluster.start(leader);
     cluster.wait_healthy(LONG).await;
     // The new agent rewrites the leader key, and its guard can only release the revision that a later cycle has read.
-    cluster.wait_dcs_read(&[leader], LONG).await;
+    // Only the next read shows that this cycle has ended.
+    for _ in 0..2 {
+        cluster.wait_dcs_read(&[leader], LONG).await;
+    }
     writes(Instant::now()).await;
     assert_eq!(interruptions(), before, "{}", cluster_logs(&cluster));
 
