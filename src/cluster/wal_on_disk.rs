@@ -2,8 +2,8 @@
 //!
 //! After a power failure, the member with the most rows may be the one whose server needs longest to start. Its agent
 //! knows the end of its WAL without the server, so that the other members can wait for it instead of discarding these
-//! rows. The same holds for a standby that accepts connections already, but whose position does not show the WAL that it
-//! still replays.
+//! rows. The same holds for a standby that accepts connections already, but whose position does not show the WAL that
+//! it still replays.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};

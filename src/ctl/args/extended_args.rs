@@ -46,6 +46,8 @@ pub struct ExtendedArgs {
     pub members: Vec<String>,
     /// `list --check`: fail if a cluster has problems.
     pub check: bool,
+    /// `list --check` and `doctor` fail without the DCS, so they must not take a slow one for a lost one.
+    pub awaits_dcs: bool,
     /// `--dry-run`: print the requests instead of sending them.
     pub dry_run: bool,
     /// `--wait`: wait until every member runs and replicates again.
@@ -118,6 +120,7 @@ impl ExtendedArgs {
             role: after.and_then(|sub| sub.try_get_one("extended_role").ok().flatten().copied()),
             members: values(after, "extended_member"),
             check: is_set(after, "extended_check"),
+            awaits_dcs: is_set(after, "extended_check") || matches.subcommand_name() == Some("doctor"),
             // `edit-config` has an option of its own.
             dry_run: is_set(after, "extended_dry_run") || is_set(after, "dry_run"),
             wait: is_set(after, "extended_wait"),

@@ -25,7 +25,8 @@ use super::own_agent::OwnMember;
 /// If the DCS has not answered within this time, the members are asked, too.
 const HEAD_START: Duration = Duration::from_secs(1);
 
-/// If the members reach the DCS, and for `--check`, it gets this much more time: enough to give up one of three servers.
+/// If the members reach the DCS, and for a verdict, the DCS gets this much more time: enough to give up one of three
+/// servers.
 const NEXT_SERVER: Duration = Duration::from_secs(4);
 
 /// Time limit for `GET /patroni`.
@@ -125,8 +126,7 @@ async fn first_answer(
             answers = &mut asking => {
                 let answers = answers?;
                 // A member has just read the DCS, so one of its servers may be silent, and the next one answers.
-                // And `--check` fails without the DCS, so it must not take a slow one for a lost one.
-                if (context.extended.check || answers.iter().any(|answer| answer.cluster.is_some()))
+                if (context.extended.awaits_dcs || answers.iter().any(|answer| answer.cluster.is_some()))
                     && let Ok(done) = tokio::time::timeout(NEXT_SERVER.min(limit / 3), &mut read).await
                 {
                     return done.or_else(|error| from_answers(context, query, &answers, error));

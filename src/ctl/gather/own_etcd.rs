@@ -78,8 +78,10 @@ pub(crate) async fn beside(
 ) -> Result<Vec<MembersView>, CtlError> {
     let (views, mut host) = tokio::join!(Box::pin(views), ThisHost::read(context));
     let mut views = views?;
-    // The DCS was only slow, and has answered after the time limit for its single servers.
-    if host.etcd.as_ref().is_some_and(|etcd| !etcd.has_majority) && views.iter().any(|view| view.source.is_dcs()) {
+    // The servers may only have been slow: the DCS has answered after their time limit, or a check would fail now.
+    let is_in_doubt =
+        |etcd: &EtcdState| !etcd.has_majority || (context.extended.awaits_dcs && !etcd.silent_voters().is_empty());
+    if host.etcd.as_ref().is_some_and(is_in_doubt) && views.iter().any(|view| view.source.is_dcs()) {
         host.etcd = read(context).await;
     }
     views.iter_mut().for_each(|view| host.add_to(view));

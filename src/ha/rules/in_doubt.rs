@@ -147,8 +147,8 @@ fn ask() -> RuleResult {
     Flow::ask("the members whether they have later WAL")
 }
 
-/// Why the running server must not lead, if there is a reason. It lacks no WAL for certain while it still replays its
-/// own, whose end its position does not show.
+/// Why the running server must not lead, if there is a reason. While it replays WAL that its position does not show, it
+/// is not known to be behind.
 fn examine_standby(cx: &mut Context<'_>, view: &ClusterView) -> Result<Option<Doubt>, Asking> {
     let Some(position) = cx.position() else { return Ok(Some(Doubt::ReadingWal)) };
     let doubt = recency::examine(cx, view, WalEnd { position, timeline: cx.timeline() })?;

@@ -120,8 +120,8 @@ const HELD_REPLAY: &str = "SELECT s.pid, s.wait_event_type FROM pg_catalog.pg_st
      WHERE s.backend_type = 'startup' AND (s.wait_event_type = 'Lock' OR s.wait_event \
        IN ('RecoveryConflictSnapshot', 'RecoveryConflictTablespace', 'BufferPin', 'BufferCleanup'))";
 
-/// See [`MonitorResult::startup`]. PostgreSQL 12 has the second name for the pause between two looks for WAL. It must be
-/// read before the positions, or they could be from before the end of the replay.
+/// See [`MonitorResult::startup`]. PostgreSQL 12 has the second name for the pause between two looks for WAL. It must
+/// be read before the positions, or they could be from before the end of the replay.
 const STARTUP: &str = "CASE WHEN pg_catalog.pg_is_in_recovery() AND pg_catalog.pg_last_wal_receive_lsn() IS NULL \
      THEN (SELECT pg_catalog.json_build_object('pid', pg_catalog.max(s.pid), \
        'waits', pg_catalog.bool_or(s.wait_event IN ('RecoveryRetrieveRetryInterval', 'RecoveryWalStream'))) \

@@ -30,8 +30,8 @@ pub(super) fn known_wal(inner: &ServerInner, control: Option<&ControlData>) -> W
 }
 
 /// The WAL that a standby had before its start, until it is seen to have replayed all of it. A standby accepts
-/// connections earlier, and then reports less than it has confirmed to its primary. It asks for a stream only after that
-/// WAL.
+/// connections earlier, and then reports less than it has confirmed to its primary. It asks for a stream only after
+/// that WAL.
 ///
 /// `control` is read only if no probe has seen the server stopped: it was restarted quickly, or before this agent, or a
 /// backend has crashed.
