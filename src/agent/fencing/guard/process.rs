@@ -347,7 +347,7 @@ fn release_leader_key(setup: &GuardSetup, key: Option<Version>) {
     let Some(version) = key else {
         return log(&setup.data_dir, "agent and PostgreSQL are dead: the leader key will expire");
     };
-    log(&setup.data_dir, "agent and PostgreSQL are dead: the leader key is released");
+    log(&setup.data_dir, "agent and PostgreSQL are dead: releasing the leader key");
     let mut command = key_command(&setup.data_dir, setup.config.as_deref(), "--release", version);
     let Ok(mut child) = command.stdout(Stdio::null()).spawn() else {
         return log(&setup.data_dir, "the leader key stays until its lease expires: no process could be started");
@@ -356,15 +356,19 @@ fn release_leader_key(setup: &GuardSetup, key: Option<Version>) {
         let _ = fs::write(format!("/proc/{}/oom_score_adj", child.id()), score.to_string());
     }
     let deadline = since_boot() + RELEASE_TIMEOUT;
-    while matches!(child.try_wait(), Ok(None)) {
-        if since_boot() >= deadline {
-            log(&setup.data_dir, "the leader key stays until its lease expires: the DCS did not answer in time");
-            let _ = child.kill();
-            let _ = child.wait();
-            return;
+    let outcome = loop {
+        match child.try_wait() {
+            Ok(Some(status)) if status.success() => break "the leader key is released",
+            Ok(Some(_)) | Err(_) => break "the release of the leader key has failed: its lease will expire",
+            Ok(None) if since_boot() < deadline => std::thread::sleep(Duration::from_millis(10)),
+            Ok(None) => {
+                let _ = child.kill();
+                let _ = child.wait();
+                break "the leader key stays until its lease expires: the DCS did not answer in time";
+            }
         }
-        std::thread::sleep(Duration::from_millis(10));
-    }
+    };
+    log(&setup.data_dir, outcome);
 }
 
 #[cfg(test)]
