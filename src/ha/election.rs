@@ -11,12 +11,14 @@ use pgherd_cluster::{FailoverKey, MemberName, PeerAnswer, Timeline, as_ms};
 use super::context::Context;
 pub(super) use candidacy::{candidacy, has_promised, is_outdated};
 pub(super) use early_end::wait_for_lease;
+pub(super) use kept_wal::kept_position;
 pub(super) use takeover::{could_race, failover_possible};
 pub(super) use votes::GOT_VOTE;
 
 mod awaited;
 mod candidacy;
 mod early_end;
+mod kept_wal;
 mod past_promise;
 mod preference;
 mod takeover;

@@ -16,7 +16,7 @@ use pgherd_config::{Dynamic, SynchronousMode};
 use super::context::Context;
 use super::decide;
 use super::decision::{Step, Verdict};
-use super::election::{GOT_VOTE, failover_possible};
+use super::election::{GOT_VOTE, failover_possible, kept_position};
 use super::memory::{KnownCluster, Memory};
 use super::observation::{Handover, NodeConfig, Observation, Snapshot, StepOutcomes, Watchdog};
 
@@ -139,6 +139,15 @@ impl ForecastInput<'_> {
                 None => decision.reason.to_string(),
             }),
         }
+    }
+
+    /// The answer of this member, with the position that counts in an election: without WAL of an abandoned timeline.
+    pub fn kept_answer(&self, name: &MemberName) -> Option<PeerAnswer> {
+        let mut answer = self.answers.get(name)?.clone();
+        if let PeerAnswer::Answered { position, timeline, .. } = &mut answer {
+            *position = kept_position(self.view, self.settings, *timeline, *position);
+        }
+        Some(answer)
     }
 
     /// What this member's own agent would observe. `None`: the member did not answer.

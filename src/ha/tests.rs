@@ -25,6 +25,7 @@ mod following;
 mod forecast;
 mod handover;
 mod in_doubt;
+mod kept_wal;
 mod leader_change;
 mod lost_data;
 mod past_promise;

@@ -11,7 +11,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use pgherd_cluster::{ControlData, CopyProgress, LostCommits, Lsn, PostgresState, Timeline, Upstream, link};
+use pgherd_cluster::{ControlData, CopyProgress, LostCommits, PostgresState, Upstream, link};
 use pgherd_config::by_role::SettingsRole;
 use pgherd_config::{self as config, Credentials, PostgresConfig};
 use pgherd_io::routing::Routing;
@@ -77,8 +77,6 @@ pub struct Installation {
     backup: Mutex<Weak<CopyMeter>>,
     /// The commits that the last rewind has removed.
     lost_commits: Mutex<Option<LostCommits>>,
-    /// The local timeline, and the position at which the leader has left it, by the last comparison.
-    pub(super) fork: Mutex<Option<(Timeline, Lsn)>>,
     copies: Arc<tokio::sync::Mutex<()>>,
     /// Whether load balancers may send connections to the server.
     pub routing: Arc<Routing>,
@@ -105,7 +103,6 @@ impl Installation {
             copy: Mutex::default(),
             backup: Mutex::default(),
             lost_commits: Mutex::default(),
-            fork: Mutex::default(),
             copies: Arc::default(),
             routing: Arc::default(),
         }

@@ -179,7 +179,7 @@ impl Explainer<'_> {
             Some(MemberForecast::Unfit(why)) => (ChanceWord::CannotLead, Some(why.clone())),
         };
         let timeline = status.and_then(|status| status.data.get("timeline")?.as_u64());
-        let position = status.map(pgherd_api::NodeStatus::as_peer);
+        let position = self.situation.kept_answer(name);
         MemberChance {
             name: name.to_string(),
             role: shown_role(name, &self.survey.view, Mode::of(self.survey.view.config_document())),

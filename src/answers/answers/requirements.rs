@@ -38,7 +38,7 @@ pub(super) fn requirements(
                 true => leader_meets(survey, member, requirement),
                 false => situation.meets(&member.name, requirement, has_promised(survey, &member.name)),
             };
-            check(survey, member, requirement, is_met)
+            check(survey, member, situation.kept_answer(&member.name), requirement, is_met)
         })
         .collect();
     checks.push(guard(member));
@@ -68,9 +68,14 @@ fn leader_meets(survey: &Survey, leader: &Member, requirement: Requirement) -> O
 }
 
 /// The requirement with its value. `is_met`: as the rules say.
-fn check(survey: &Survey, member: &Member, requirement: Requirement, is_met: Option<bool>) -> RequirementCheck {
+fn check(
+    survey: &Survey,
+    member: &Member,
+    answer: Option<PeerAnswer>,
+    requirement: Requirement,
+    is_met: Option<bool>,
+) -> RequirementCheck {
     let (settings, view) = (&survey.settings, &survey.view);
-    let answer = survey.status(&member.name).map(pgherd_api::NodeStatus::as_peer);
     let (position, timeline, tags) = match answer {
         Some(PeerAnswer::Answered { position, timeline, tags, .. }) => (Some(position), timeline, tags),
         Some(PeerAnswer::Returning { .. } | PeerAnswer::Unverified(_) | PeerAnswer::Unreachable(_)) | None => {

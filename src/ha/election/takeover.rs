@@ -3,6 +3,7 @@
 use crate::context::Context;
 use pgherd_cluster::{FailoverKey, Lsn, Member, MemberName, PeerAnswer};
 
+use super::kept_wal::kept;
 use super::{DISCARDED, action_name, ask_all_members, is_due, is_outside_topology, limitation};
 
 /// Whether another member can race for the key that this member releases.
@@ -123,7 +124,7 @@ fn unfit(cx: &Context<'_>, name: &MemberName, answer: Option<&PeerAnswer>, wante
         }
     } else {
         let last = cx.view().map(|view| view.last_lsn()).unwrap_or_default();
-        if last.bytes_since(*position) > cx.settings().maximum_lag_on_failover_bytes {
+        if last.bytes_since(kept(cx, *timeline, *position)) > cx.settings().maximum_lag_on_failover_bytes {
             return Some(format!("Member {name} exceeds maximum replication lag"));
         }
     }

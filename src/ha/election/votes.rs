@@ -6,6 +6,7 @@ use crate::context::Context;
 use pgherd_cluster::{Lsn, Member, MemberName, PeerAnswer, Timeline, UnfinishedJob};
 
 use super::awaited::is_awaited;
+use super::kept_wal::kept;
 use super::preference::{Preference, note_change_of_site, preference};
 use super::{
     Candidacy, DISCARDED, UNVERIFIED, ask_all_members, is_earlier_timeline, is_other_timeline, is_outside_topology,
@@ -45,7 +46,7 @@ pub(super) fn compare(
     // be on a timeline that was given up since.
     let check_lag = check_lag && !(cx.in_standby_cluster() && cx.monitor().is_some_and(|it| it.is_streaming()));
     let limit = cx.settings().maximum_lag_on_failover_bytes;
-    if check_lag && view.last_lsn().bytes_since(own) > limit {
+    if check_lag && view.last_lsn().bytes_since(kept(cx, timeline, own)) > limit {
         cx.info("My wal position exceeds maximum replication lag");
         return Candidacy::StandDown;
     }
@@ -136,6 +137,9 @@ fn evaluate_peer(
     if !votes && stays_on_other_timeline(cx, *timeline) {
         return cx.reject(name, "on another timeline than the cluster's");
     }
+    if is_decided_by_fork(cx, name, *timeline, *position, vote_count) {
+        return;
+    }
     // A former primary that continued to write after a standby was promoted may have a higher LSN than the new
     // timeline, but lacks what was acknowledged there. So a voter on a later timeline is always ahead.
     let own_timeline = cx.timeline();
@@ -177,6 +181,31 @@ fn evaluate_peer(
     }
 }
 
+/// Whether the order of this member and the peer is not that of their positions, because one of them has abandoned WAL.
+fn is_decided_by_fork(
+    cx: &mut Context<'_>,
+    name: &MemberName,
+    timeline: Option<Timeline>,
+    position: Lsn,
+    vote_count: &mut VoteCount,
+) -> bool {
+    let (theirs, mine) = (kept(cx, timeline, position), kept(cx, cx.timeline(), vote_count.own));
+    if theirs < mine && position >= vote_count.own {
+        cx.info(format!("Ignoring the WAL of {name} after {theirs}, where the cluster has left its timeline"));
+        cx.reject(name, "has WAL of an abandoned timeline");
+        return true;
+    }
+    // Patroni and older agents compare only the positions, and would wait for this member for ever.
+    let may_race = is_recently_unlocked(cx) && cx.memory.cluster.members.get(name).is_some_and(Member::runs_pgherd);
+    if theirs > mine && position <= vote_count.own && may_race {
+        cx.info(format!("{name} is ahead: the cluster has left the timeline of this node at {mine}"));
+        vote_count.lost = true;
+        cx.accept(name);
+        return true;
+    }
+    false
+}
+
 /// Whether this member gives way to a peer at the same position: by [`preference`], and then by their priorities. The
 /// former leader may have released the key, and then does not race.
 fn goes_first(cx: &mut Context<'_>, name: &MemberName, theirs: i64, votes: bool) -> bool {
@@ -213,13 +242,11 @@ fn is_former_leader(cx: &Context<'_>, name: &MemberName) -> bool {
     cx.memory.cluster.former_leader.as_ref() == Some(name)
 }
 
-/// Whether this peer does not race because of its timeline, however much WAL it has. That is so during a switchover.
-/// With `check_timeline` it is so after one `ttl`: until then, the peer may still replay the WAL that leads to the
-/// present timeline.
+/// Whether this peer does not race because of its timeline, however much WAL it has. That is so during a switchover,
+/// and with `check_timeline`.
 fn stays_on_other_timeline(cx: &Context<'_>, timeline: Option<Timeline>) -> bool {
     let is_planned = cx.view().and_then(|view| view.failover_request()).is_some_and(|it| is_planned(cx, it));
-    (is_planned && is_other_timeline(cx, timeline))
-        || (checks_timeline(cx) && !is_recently_unlocked(cx) && is_earlier_timeline(cx, timeline))
+    (is_planned && is_other_timeline(cx, timeline)) || (checks_timeline(cx) && is_earlier_timeline(cx, timeline))
 }
 
 /// Whether only members on the cluster's timeline may lead.

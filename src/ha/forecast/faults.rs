@@ -254,7 +254,7 @@ impl ForecastInput<'_> {
         if self.is_protected() {
             return Some(0);
         }
-        let lacks = next.iter().map(|name| lacking(position, self.answers.get(name)));
+        let lacks = next.iter().map(|name| lacking(position, self.kept_answer(name).as_ref()));
         lacks.collect::<Option<Vec<u64>>>()?.into_iter().max()
     }
 }

@@ -10,6 +10,7 @@ use serde_json::json;
 
 use crate::decide;
 use crate::decision::Step;
+use crate::election::kept_position;
 use crate::observation::FailsafePeer;
 use pgherd_cluster::{ClusterView, Member, MemberName, PeerAnswer, Tags};
 use pgherd_config::Dynamic;
@@ -120,6 +121,7 @@ impl ForecastInput<'_> {
             view.sync.voters.push(name.clone());
         }
         if let Some(PeerAnswer::Answered { position, timeline, tags, watchdog_failed, .. }) = answers.get_mut(name) {
+            *position = kept_position(self.view, self.settings, *timeline, *position);
             (*timeline, *watchdog_failed) = (self.view.timeline().or(*timeline), false);
             tags.0.remove("nofailover");
             if requirement != Requirement::MostWal {
@@ -142,7 +144,7 @@ impl ForecastInput<'_> {
         if !is(Requirement::Lag) {
             settings.maximum_lag_on_failover_bytes = u64::MAX;
         }
-        let actual = self.answers.get(name).cloned().unwrap_or(PeerAnswer::Unreachable(String::new()));
+        let actual = self.kept_answer(name).unwrap_or(PeerAnswer::Unreachable(String::new()));
         let answer = match actual {
             PeerAnswer::Answered { position, timeline, tags, watchdog_failed, .. } => PeerAnswer::Answered {
                 in_recovery: true,

@@ -71,25 +71,6 @@ fn a_claim_from_before_the_leader_key_may_be_that_of_another_member() {
     assert_eq!(claim_of(&standby.play(&[dead_leader, acquired])), Some(3));
 }
 
-#[test]
-fn a_member_that_stays_on_an_old_timeline_does_not_prevent_an_election() {
-    let history = json!([[1, 900, "no recovery target specified"]]);
-    let view = cluster().unlocked().with(|view| view.history = Some(pgherd_cluster::History { raw: history })).build();
-    let races = |check_timeline: bool, free_for_ms: u64| {
-        let mut standby = scenario("b", view.clone())
-            .running(false)
-            .with(|seen| seen.settings.check_timeline = check_timeline)
-            .remembering(|memory| memory.cluster.unlocked_since_ms = Some(100_000 - free_for_ms));
-        standby.seen.instance.monitor.as_mut().unwrap().timeline = Some(Timeline(2));
-        // An earlier leader has returned. It has more WAL, but on timeline 1.
-        standby.seen.done.peers = Some(BTreeMap::from([("a".into(), answer(2000))]));
-        standby.decide().steps.contains(&Step::AcquireLeader)
-    };
-    assert!(races(true, 30_000), "a must not lead");
-    assert!(!races(true, 29_999), "a may still reach timeline 2");
-    assert!(!races(false, 30_000), "a may lead");
-}
-
 /// Its host was suspended, and its successors have failed before they wrote `/history`.
 #[test]
 fn a_running_primary_takes_a_free_key_only_if_it_has_every_acknowledged_commit() {

@@ -269,8 +269,7 @@ fn only_the_timeline_of_the_last_leader_counts_if_a_promotion_has_skipped_number
         if let PeerAnswer::Answered { timeline, .. } = &mut ahead {
             *timeline = Some(Timeline(abandoned));
         }
-        // After a failure, the other member has one `ttl` to reach the cluster's timeline.
-        if races("b", abandoned, answer(0)) || races("c", 3, ahead) != request.is_some() {
+        if races("b", abandoned, answer(0)) || !races("c", 3, ahead) {
             wrong.push((field, request, abandoned));
         }
     }

@@ -198,8 +198,6 @@ async fn compare_with_leader(installation: &Installation, leader: &Upstream) -> 
     if !history.is_empty() {
         tracing::info!("primary: history={}", excerpt(&history, local.timeline));
     }
-    let fork = history.iter().find(|line| line.timeline == local.timeline);
-    *installation.fork.lock() = fork.map(|line| (line.timeline, line.switch));
     if local.timeline <= identity.timeline && !is_same_branch(&own_history(installation, local.timeline), &history) {
         tracing::warn!(
             "the leader's timelines up to {} differ from the local ones, although they have the same numbers",

@@ -149,7 +149,6 @@ pub(super) async fn probe(inner: &Arc<ServerInner>, ask: &Probe) -> InstanceStat
     }
     found.wal_on_disk = untold_wal(inner, &files, &found, startup, deadline).await;
     wal_on_disk::count_as_received(&mut found);
-    found.monitor.iter_mut().for_each(|monitor| wal_on_disk::end_at_fork(inner, monitor));
     found.can_rewind = can_rewind(inner, found.control.as_ref(), &files, deadline).await;
     found.lost_commits = inner.installation.lost_commits();
     found.obstacle = inner.obstacle(files.data_dir == DataDir::Present).or_else(|| files.missing_part.clone());

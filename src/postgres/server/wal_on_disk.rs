@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::client::query::StartupProcess;
 use crate::wal::waldump;
-use pgherd_cluster::{ControlData, InstanceState, Lsn, Monitor, WalOnDisk};
+use pgherd_cluster::{ControlData, InstanceState, Lsn, WalOnDisk};
 
 use super::ServerInner;
 
@@ -70,17 +70,6 @@ pub(super) fn count_as_received(found: &mut InstanceState) {
         && timeline == monitor.timeline
     {
         (monitor.receive_lsn, found.wal_on_disk) = (end, None);
-    }
-}
-
-/// Does not report WAL as received that the leader has left behind. A delayed standby is rewound only when it has
-/// replayed that WAL, and until then it would seem to be ahead of the members on the leader's timeline.
-pub(super) fn end_at_fork(inner: &ServerInner, monitor: &mut Monitor) {
-    let mut fork = inner.installation.fork.lock();
-    if !monitor.awaits_stream() {
-        *fork = None;
-    } else if let Some((_, switch)) = fork.filter(|(timeline, _)| Some(*timeline) == monitor.timeline) {
-        monitor.receive_lsn = monitor.receive_lsn.min(switch);
     }
 }
 

@@ -1,5 +1,6 @@
 //! End-to-end tests with real processes: etcd (or the embedded store), PostgreSQL, our agents, and Patroni as a peer.
 
+mod abandoned_wal;
 mod agent_passwords;
 mod archive;
 mod archive_end;

@@ -7,9 +7,7 @@ use super::fast;
 use super::fixture::{PostgresFixture, TIMEOUT, no_cancel};
 use crate::support::unprivileged::run;
 use crate::support::wait::Wait;
-use pgherd::cluster::{
-    Divergence, FollowChange, InstanceState, Lsn, Monitor, PostgresState, StopMode, Timeline, Upstream,
-};
+use pgherd::cluster::{FollowChange, InstanceState, Lsn, Monitor, PostgresState, StopMode, Timeline, Upstream};
 use pgherd::config::PostgresConfig;
 use pgherd::postgres::{Postgres, Recovery, SlotSync, StartOutcome, StopPlan, WantedSlot};
 
@@ -317,42 +315,6 @@ fn a_standby_reports_its_wal_until_it_has_replayed_it() {
                 standby.until("the second replay", |seen| seen.monitor.iter().any(|it| it.is_delaying)).await;
                 await_replay(&standby, written, true).await;
             }
-        }
-    });
-}
-
-/// It would win an asynchronous election against the members that have the leader's commits.
-#[test]
-fn a_delayed_standby_reports_no_wal_that_the_leader_has_left_behind() {
-    run(async {
-        let a = PostgresFixture::primary("a", |_| {}).await;
-        let leader = PostgresFixture::standby("b", &a, |_| {}).await;
-        let delayed = |config: &mut PostgresConfig| {
-            config.recovery_conf.insert("recovery_min_apply_delay".into(), "1h".into());
-        };
-        let standby = PostgresFixture::standby("c", &a, delayed).await;
-        a.execute("CREATE TABLE public.on_all ()").await;
-        let end_of_a = async || a.text("SELECT pg_current_wal_flush_lsn()::text").await.parse::<Lsn>().unwrap();
-        let has = |lsn: Lsn| move |seen: &InstanceState| seen.monitor.iter().any(|it| it.position() >= lsn);
-        let common = end_of_a().await;
-        leader.until("the common WAL", has(common)).await;
-        assert!(leader.server.promote(Duration::from_secs(30), &no_cancel()).await.unwrap());
-        a.execute("CREATE TABLE public.left_behind ()").await;
-        let abandoned = end_of_a().await;
-        standby.until("the abandoned WAL", has(abandoned)).await;
-        crate::support::postgres::kill(a.server.installation());
-        standby.until("the end of the stream", |seen| seen.monitor.iter().any(Monitor::awaits_stream)).await;
-        for is_restarted in [false, true] {
-            if is_restarted {
-                crate::support::postgres::kill(standby.server.installation());
-                standby.until("the control data", |seen| seen.control.is_some()).await;
-                assert_eq!(standby.start(Recovery::Standby(None)).await, StartOutcome::Running);
-            }
-            let agent = standby.second_agent();
-            agent.until("all of its WAL", has(abandoned)).await;
-            assert_eq!(agent.server.check_divergence(&leader.upstream()).await, Divergence::Consistent);
-            let position = agent.monitor().await.position();
-            assert!((common..abandoned).contains(&position), "restarted: {is_restarted}: {position}");
         }
     });
 }
