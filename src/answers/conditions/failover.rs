@@ -119,7 +119,8 @@ fn agents(_: &Facts<'_>, survey: &Survey, found: &mut Found) {
 }
 
 fn candidates(_: &Facts<'_>, survey: &Survey, found: &mut Found) {
-    if !survey.settings.is_synchronous() {
+    // Without a leader, no standby can stream.
+    if !survey.settings.is_synchronous() || survey.view.leader_name().is_none() {
         return;
     }
     let streams = |member: &&Member| {

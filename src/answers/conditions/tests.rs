@@ -160,6 +160,16 @@ fn all_members_must_see_the_same_backups() {
 }
 
 #[test]
+fn without_a_leader_no_standby_is_missed_as_synchronous() {
+    let idle = "config.synchronous_mode=true & b.key.replication_state=null & c.key.replication_state=null";
+    let is_raised = |facts: &Facts<'_>| Health::of(facts).all().any(|it| it.kind.code == "FEW_SYNC_CANDIDATES");
+    for (leader, expected) in [("a", true), ("null", false)] {
+        let changes = format!("{idle} & leader={leader}");
+        assert_eq!(with_facts(&changes, Groups::Plain, |facts, _| is_raised(facts)), expected, "{changes}");
+    }
+}
+
+#[test]
 fn a_lost_host_has_one_step() {
     let next = with_facts("c=null & etcd=VVv", Groups::Plain, |facts, survey| {
         explain_facts(facts, survey, &Question::Leader).next

@@ -7,7 +7,7 @@ use crate::answers::failsafe::way_around_failsafe;
 use crate::answers::forecast::{advice, succession};
 use crate::answers::requirements::has_promised;
 use crate::view::{Step, Survey, Target, stranded_upgrade};
-use pgherd_cluster::{MemberName, PeerAnswer};
+use pgherd_cluster::{MemberName, MemberReport, PeerAnswer};
 use pgherd_ha::forecast::ForecastInput;
 
 /// The reason why no member has the leader key.
@@ -71,8 +71,8 @@ impl Vacancy {
             Self::Failsafe(primary) => Some(Step::say(format!("check the connection between {primary} and the DCS"))),
             Self::Paused => Some(target.ctl("resume", &[])),
             Self::Upgrade { .. } => Some(way_back(target)),
-            Self::Returning(_) | Self::Stuck => failover_by_hand(survey, target),
-            Self::Election(_) => Some(target.ctl("wait", &["--for", "leader"])),
+            Self::Returning(_) | Self::Stuck => end_delay(survey, target).or_else(|| failover_by_hand(survey, target)),
+            Self::Election(_) => Some(wait_for_election(survey, target)),
         }
     }
 }
@@ -87,6 +87,62 @@ pub(super) fn way_back(target: Target<'_>) -> Step {
 fn returning(survey: &Survey) -> Option<MemberName> {
     let returns = |answer: &PeerAnswer| matches!(answer, PeerAnswer::Returning { tags, .. } if !tags.nofailover());
     survey.answers().iter().find(|(_, answer)| returns(answer)).map(|(name, _)| name.clone())
+}
+
+/// An agent that has just started waits for every member that may have more WAL, also for one that may not lead.
+fn wait_for_election(survey: &Survey, target: Target<'_>) -> Step {
+    let replays = |(name, answer): &(MemberName, PeerAnswer)| {
+        matches!(answer, PeerAnswer::Returning { .. }) && is_delayed(survey, name)
+    };
+    let wait = target.ctl("wait", &["--for", "leader"]);
+    let Some((name, _)) = survey.answers().into_iter().find(replays) else { return wait };
+    wait.remark(format!(
+        "if that lasts, the members wait for the replay of {name}: remove its recovery_min_apply_delay"
+    ))
+}
+
+fn is_delayed(survey: &Survey, name: &MemberName) -> bool {
+    survey.status(name).is_some_and(|status| MemberReport::of(&status.data).apply_delay_ms.is_some())
+}
+
+/// The way out that loses no row, if the election waits for a standby that replays its own WAL late on purpose.
+fn end_delay(survey: &Survey, target: Target<'_>) -> Option<Step> {
+    const NAME: &str = "recovery_min_apply_delay";
+    let name = awaited_standbys(survey).into_iter().find(|name| is_delayed(survey, name))?;
+    let document = survey.view.config_document();
+    let sets_it = |section: &&str| {
+        let settings = section.split('.').fold(document, |it, key| it?.get(key)?.as_object());
+        settings.is_some_and(|settings| settings.contains_key(NAME))
+    };
+    let sections =
+        ["postgresql.recovery_conf", "postgresql.parameters_replica", "postgresql.parameters", "standby_cluster"];
+    let step = match sections.into_iter().find(sets_it) {
+        Some(section) => target.ctl("edit-config", &["-s", &format!("{section}.{NAME}=null")]),
+        None => {
+            target.ctl("reload", &[&name]).lead(format!("remove {NAME} from the configuration file of {name}, and run"))
+        }
+    };
+    Some(step.remark(format!("{name} then replays all of its WAL, and its rows are kept")))
+}
+
+/// The standbys whose replay may hold up the election. After its start, a standby sends only WAL that it has replayed,
+/// so that includes one with the most WAL from which another member waits to receive the rest.
+fn awaited_standbys(survey: &Survey) -> Vec<MemberName> {
+    let (mut names, mut ends) = (Vec::new(), Vec::new());
+    for (name, answer) in survey.answers() {
+        match answer {
+            PeerAnswer::Returning { tags, .. } if !tags.nofailover() || survey.view.sync.matches(&name) => {
+                names.push(name)
+            }
+            PeerAnswer::Answered { timeline, position, tags, .. } => {
+                ends.push((timeline, position, !tags.nofailover(), name))
+            }
+            PeerAnswer::Returning { .. } | PeerAnswer::Unverified(_) | PeerAnswer::Unreachable(_) => {}
+        }
+    }
+    let has_doubt = ends.iter().any(|(.., name)| survey.status(name).and_then(advice).is_some());
+    names.extend(ends.into_iter().max().filter(|(_, _, may_lead, _)| has_doubt && !may_lead).map(|(.., name)| name));
+    names
 }
 
 fn failover_by_hand(survey: &Survey, target: Target<'_>) -> Option<Step> {

@@ -108,6 +108,7 @@ fn keys(world: &Value) -> ClusterView {
     let mut keys = ClusterBuilder::new(&["a", "b", "c"]).build();
     keys.leader.take_if(|_| world["leader"].is_null());
     keys.config.as_mut().unwrap().document = world["config"].as_object().cloned();
+    keys.sync = serde_json::from_value::<Option<_>>(world["sync"].clone()).unwrap().unwrap_or_default();
     keys.status.retain_slots = Some(keys.members.iter().map(|member| member.name.to_string()).collect());
     keys.status.optime = Some(Lsn(world["optime"].as_u64().unwrap_or(1000)));
     keys.failsafe = Some(keys.members.iter().map(|member| (member.name.clone(), String::new())).collect());
