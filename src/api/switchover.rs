@@ -179,7 +179,8 @@ async fn wait_for_outcome(
     ApiResponse::refusal(StatusCode::SERVICE_UNAVAILABLE, RefusalCode::OutcomeUnknown.saying(message))
 }
 
-/// Returns the response once another member leads.
+/// Returns the response once another member leads. A member that has won an election at the same time executes a
+/// failover that is still requested, so that is not the outcome yet.
 fn outcome(
     view: &ClusterView,
     kind: HandoverKind,
@@ -190,6 +191,9 @@ fn outcome(
     let actual_site = view.member(leader).and_then(Member::site);
     let missed_site = request.site.as_deref().filter(|site| actual_site != Some(site));
     let missed = request.candidate.as_ref().filter(|wanted| *wanted != leader).map(ToString::to_string);
+    if missed.is_some() && view.failover_request().is_some_and(|open| !open.is_switchover()) {
+        return None;
+    }
     let message = match missed.or_else(|| missed_site.map(|site| format!("site {site}"))) {
         Some(wanted) => {
             let done = match kind {

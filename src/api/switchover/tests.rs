@@ -42,6 +42,18 @@ async fn a_switchover_ends_with_the_new_leader() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_failover_outlasts_an_election_that_another_member_wins() {
+    let node = FakeNode::leader().with_peer("pg2", json!({})).with_peer("pg3", json!({}));
+    let node = then(node, |view| lead(view, "pg3"));
+    let hands_over = async {
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        moved_to("pg2")(node.view.lock().as_mut().unwrap());
+    };
+    let (answer, ()) = tokio::join!(ask(&node, HandoverKind::Failover, json!({"candidate": "pg2"})), hands_over);
+    assert_eq!(answer, answers(200, "Successfully failed over to \"pg2\""));
+}
+
+#[tokio::test(start_paused = true)]
 async fn other_results() {
     let pg2 = json!({"candidate": "pg2"});
     let fresh = || FakeNode::leader().with_peer("pg2", json!({})).with_peer("pg3", json!({}));

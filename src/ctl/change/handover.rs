@@ -392,7 +392,12 @@ async fn watch_request(
     let new_leader = |view: &ClusterView| {
         view.leader_name().filter(|leader| Some(leader.as_str()) != plan.leader.as_deref()).cloned()
     };
-    let has_ended = |view: &ClusterView| new_leader(view).is_some() || view.failover_request().is_none();
+    // A member that has won an election at the same time executes a failover that is still requested.
+    let is_final =
+        |view: &ClusterView, leader: &str| plan.kind == HandoverKind::Switchover || plan.accepts(view, leader);
+    let has_ended = |view: &ClusterView| {
+        new_leader(view).is_some_and(|leader| is_final(view, &leader)) || view.failover_request().is_none()
+    };
     let current = session.until(limit, &unknown_outcome(plan), has_ended).await?;
     if let Some(leader) = new_leader(&current) {
         session.result(&format!("The leader is now \"{leader}\""))?;

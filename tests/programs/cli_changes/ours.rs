@@ -393,6 +393,25 @@ async fn without_rest_the_request_goes_into_the_dcs_and_its_outcome_is_awaited()
     assert!(output.exit == 1 && output.stderr.contains("removed the request for the failover"), "{output:?}");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failover_in_the_dcs_outlasts_an_election_that_another_member_wins() {
+    let cluster = FakeCluster::healthy().await;
+    ["pg1", "pg2", "pg3"].into_iter().for_each(|member| without_agent(&cluster, member));
+    let members = on_failover_key(&cluster.store, |store| {
+        store.put("/service/demo/leader", "pg3");
+        // Longer than the pause between two reads of the command.
+        std::thread::sleep(Duration::from_secs(1));
+        edit(store, "/service/demo/members/pg1", "role", "replica".into());
+        edit(store, "/service/demo/members/pg1", "replication_state", "streaming".into());
+        edit(store, "/service/demo/members/pg2", "role", "primary".into());
+        store.put("/service/demo/leader", "pg2");
+        store.put("/service/demo/failover", "{}");
+    });
+    let output = run(&cluster, "failover demo --candidate pg2 --force").await;
+    members.await.unwrap();
+    assert!(output.exit == 0 && output.stdout.contains("The leader is now \"pg2\"\n"), "{output:?}");
+}
+
 #[tokio::test]
 async fn writing_to_the_dcs_needs_a_confirmation() {
     let cluster = FakeCluster::healthy().await;
