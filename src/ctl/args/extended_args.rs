@@ -341,6 +341,13 @@ mod tests {
     }
 
     #[test]
+    fn only_a_verdict_awaits_a_slow_dcs() {
+        for (command, awaits) in [("list --check", true), ("doctor", true), ("list", false), ("explain", false)] {
+            assert_eq!(parsed(&format!("pgherdctl {command}")).awaits_dcs, awaits, "{command}");
+        }
+    }
+
+    #[test]
     fn every_time_limit_can_be_added_to_the_time() {
         assert_eq!(parsed("pgherdctl --timeout 1e19 list").timeout, Some(LONGEST));
         let is_accepted = |seconds: &str| {
